@@ -809,7 +809,7 @@ paths:
         - {name: from, in: query, required: true, description: The source., schema: {type: string}}
         - name: replace
           in: query
-          description: Discard the keys that the prefix has, or its copy from another source.
+          description: Discard the keys that the prefix has, or its copy from another source or from before a restore.
           allowEmptyValue: true
           schema: {type: boolean}
         - name: max-bytes
@@ -825,7 +825,9 @@ paths:
       tags: [Federation]
       operationId: removeKeyReplication
       summary: Stop copying a prefix, keep its keys and make them writable
-      description: Requires `key:write` on the whole prefix. Works without the source.
+      description: >-
+        Requires `key:write` on the whole prefix. Works without the source. Deletes the keys that the source would
+        delete with their session.
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -1543,8 +1545,17 @@ components:
                 nullable: true
                 description: >-
                   Why the copy is frozen: `unreachable`, `no-leader`, `not-federated`, `unsupported`, `not-allowed`,
-                  `source-is-copy`, `other-origin`, `too-large`, `invalid-page` or `not-committed`. Later versions may
-                  add others.
+                  `source-is-copy`, `other-origin`, `too-large`, `invalid-page`, `not-committed` or `diverged`. Later
+                  versions may add others.
+              FailureDetail:
+                type: string
+                description: The error with which this datacenter has refused the changes. Omitted if it has not.
+              IsBehind:
+                type: boolean
+                description: Whether the copy is not frozen, but gets the changes too slowly. Omitted if false.
+              SessionKeys:
+                type: integer
+                description: The number of keys that end with a session of the source. Omitted if there are none.
     AddDatacenterOutcome:
       type: object
       required: [TakeoverAllowed, ACLsShared, Primary]

@@ -42,8 +42,17 @@ pub struct KvCopyBody {
     /// The longest that the keys can be behind the source, which is zero only if they are current. It is `None` until
     /// the first copy is complete, and if the leader has not responded.
     pub lag_seconds: Option<u64>,
+    /// Whether the copy is not frozen, but gets the changes too slowly.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_behind: bool,
     /// Why the copy is frozen. It is also `None` if the leader has not responded.
     pub failure: Option<KvFreezeReason>,
+    /// The error with which this datacenter has refused the changes, if it has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_detail: Option<String>,
+    /// The number of keys that end with a session of the source, if there are any. Removing the copy deletes them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_keys: Option<usize>,
 }
 
 /// Why a copy is frozen, as a later version may report it too.
@@ -66,6 +75,15 @@ impl KvCopyBody {
             Some(seconds) => format!("up to {} behind", format_seconds(seconds.try_into().unwrap_or(i64::MAX))),
         };
         if self.failure.is_some() { format!("frozen, {lag}") } else { lag }
+    }
+
+    /// Returns why the copy is frozen as a clause, if it is.
+    pub fn describe_failure(&self) -> Option<String> {
+        let reason = self.failure.as_ref()?.describe();
+        Some(match &self.failure_detail {
+            Some(detail) => format!("{reason} ({detail})"),
+            None => reason,
+        })
     }
 }
 
@@ -112,12 +130,18 @@ impl KvFreezeReason {
                  {source}."
             ),
             KvCopyFailure::OtherOrigin => format!(
-                "Restore {source} from its backup. Or save the keys with `tribune kv export {prefix}` in {own}, import \
-                 them in {source}, and then run `tribune kv replication add -from={source} -replace {prefix}` in {own}, \
-                 which deletes every key there that {source} lacks."
+                "First save the keys with `tribune kv export {prefix} > keys.json` in {own}. Then restore {source} from \
+                 its backup. Or run `tribune kv import @keys.json` in {source}, and then `tribune kv replication add \
+                 -from={source} -replace {prefix}` in {own}, which deletes or overwrites every key there that differs."
+            ),
+            KvCopyFailure::Diverged => format!(
+                "First save the keys with `tribune kv export {prefix} > keys.json` in {own}. To keep them, run `tribune \
+                 kv import @keys.json` in {source}, which overwrites its values; the copy resumes once both have the \
+                 same keys. To take those of {source} instead, run `tribune kv replication add -from={source} -replace \
+                 {prefix}` in {own}, which deletes or overwrites every key there that differs."
             ),
             KvCopyFailure::TooLarge => format!(
-                "Find out why the prefix is so large in {source}. To raise the limit, run `tribune kv replication add \
+                "Delete keys in {source}, and the copy resumes by itself. Or, to raise the limit, run `tribune kv replication add \
                  -from={source} -max-size=SIZE {prefix}` in {own}."
             ),
             KvCopyFailure::InvalidPage => {
@@ -125,7 +149,9 @@ impl KvFreezeReason {
                     "Check the versions and the logs of the servers of {source}, which may be faulty or compromised."
                 )
             }
-            KvCopyFailure::NotCommitted => format!("Check the quorum and the disks of the servers of {own}."),
+            KvCopyFailure::NotCommitted => {
+                format!("Check the quorum, the disks and the quota of the servers of {own}.")
+            }
         }
     }
 }

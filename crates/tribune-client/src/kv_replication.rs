@@ -22,7 +22,7 @@ pub struct KvCopyOptions<'a> {
     pub prefix: &'a str,
     /// The datacenter that writes it.
     pub from: &'a str,
-    /// Whether existing keys may be discarded.
+    /// Whether existing keys may be discarded, also those of a copy whose source was restored.
     pub may_replace: bool,
     /// The size limit. `None` keeps that of an existing copy, and gives a new one the default.
     pub bytes_max: Option<u64>,
@@ -48,7 +48,8 @@ impl Client {
         self.send_change(&request).await
     }
 
-    /// Stops copying a prefix. Its keys stay, and become writable. Requires `key:write` on all of it.
+    /// Stops copying a prefix. Its keys stay and become writable, except those that would have ended with a session of
+    /// the source. Requires `key:write` on all of it.
     pub async fn remove_kv_copy(&self, prefix: &str, datacenter: Option<&str>) -> Result<(), Error> {
         self.send_change(&change(Method::DELETE, "copies", prefix, datacenter)).await
     }

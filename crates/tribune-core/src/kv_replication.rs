@@ -5,13 +5,21 @@
 //!
 //! ```text
 //!  current ── the changes fit one page ───────────────────────────▶ current, in one command
-//!     └────── they do not ─▶ a pass of pages, staged out of sight ─▶ the changes since the pass began ─▶ …
+//!     └────── they do not ─▶ a pass of pages, staged out of sight ─┬─ all of one state ─▶ published
+//!                              ▲                                   │
+//!                              └─ the changes since the pass began ┘
 //! ```
 //!
 //! Readers see only what a page that covers the whole prefix leaves behind, and that is a state that the source has had.
+//!
+//! A source that is restored or rolled back has lost a part of its history, and the copy may be all that is left of it.
+//! The leader therefore starts each connection with a [`KvSourceSummary`], and checks the first state against the
+//! source's [`KvChecksum`] before it publishes it. It stores what it decides as pages without changes.
 
 use std::fmt;
+use std::marker::PhantomData;
 
+use imbl::OrdSet;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::ids::{DatacenterName, Index};
@@ -30,6 +38,9 @@ pub const KV_GRANTS_MAX: usize = 4096;
 /// Maximum number of changes in a page that is decoded, which bounds its memory and the work of one command. A source
 /// sends fewer.
 const PAGE_CHANGES_MAX: usize = 65_536;
+
+/// Maximum number of session keys in a snapshot record, or in a page that has nothing else. That is at most 1 MiB.
+pub const KV_SESSION_KEYS_PER_PART: usize = 256;
 
 /// What a key costs beyond its name and value, so that a limit in bytes also bounds the number of keys.
 const KEY_OVERHEAD_BYTES: u64 = 256;
@@ -76,9 +87,38 @@ pub struct KvCopy {
     pub bytes: u64,
     /// When the keys were last replaced by a state of the source, or `None` until the first copy is complete.
     pub completed_at: Option<Timestamp>,
+    /// The keys that the source deletes when their session ends. An older version drops them, so applying a command never
+    /// depends on them, and servers do not compare them: the server that removes the copy proposes their deletion.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub session_keys: OrdSet<KvKey>,
 }
 
-/// A cursor in the changes of a source. Only the source interprets it. The default precedes everything.
+impl KvCopy {
+    /// Returns a page that changes and publishes no key, and moves the position.
+    pub fn page_moving_to(&self, next: KvCopyPosition) -> KvCopyPage {
+        KvCopyPage { after: Some(self.subscription.prefix.clone()), ..self.page_publishing(next) }
+    }
+
+    /// Returns a page that stages the deletion of the keys, so that a listing then needs only the room for its own.
+    pub fn page_starting_over(&self, epoch: u64) -> KvCopyPage {
+        KvCopyPage { is_listing: true, ..self.page_moving_to(KvCopyPosition::start_of(epoch)) }
+    }
+
+    /// Returns a page that publishes the staged changes.
+    pub fn page_publishing(&self, next: KvCopyPosition) -> KvCopyPage {
+        KvCopyPage {
+            origin: self.subscription.origin,
+            after: None,
+            until: None,
+            is_listing: false,
+            changes: Vec::new(),
+            session_keys: Vec::new(),
+            next,
+        }
+    }
+}
+
+/// A cursor in the changes of a source. The default precedes everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvCopyPosition {
     /// Identifies the log whose indexes the other fields hold. It changes with a restore or a rebuild.
@@ -87,6 +127,101 @@ pub struct KvCopyPosition {
     pub since: Index,
     /// The last key of an unfinished pass, and the index at which that pass began.
     pub pass: Option<(KvKey, Index)>,
+}
+
+impl KvCopyPosition {
+    /// The position of a copy whose source was rolled back within its epoch. No history of the source continues it.
+    pub const DIVERGED: Self = Self::start_of(1);
+
+    /// The position of a copy whose keys an operator has given up for whatever the source has now.
+    pub const REPLACEABLE: Self = Self::start_of(2);
+
+    /// Returns the position from which a source lists all keys.
+    pub const fn start_of(epoch: u64) -> Self {
+        Self { epoch, since: Index(0), pass: None }
+    }
+
+    /// Returns whether `later` can be in the same history. A source that was rolled back passes this test again once it
+    /// has written enough, and then only a checksum finds it.
+    pub fn is_continued_by(&self, later: &Self) -> bool {
+        self.epoch == later.epoch && self.since <= later.since
+    }
+}
+
+/// A digest of the keys under a prefix, which two datacenters compare.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvChecksum {
+    /// Covers the names, values and flags.
+    pub keys: u64,
+    /// Covers the names of the keys that end with a session.
+    pub session_keys: u64,
+    /// The size, as in [`KvCopy::bytes`].
+    pub bytes: u64,
+}
+
+/// What another datacenter wants to know about a prefix. The state that responds must be as current as the leader's.
+#[derive(Debug, Clone, Copy)]
+pub struct KvSourceRequest<'a> {
+    /// The datacenter that copies it.
+    pub to: &'a DatacenterName,
+    /// The prefix.
+    pub prefix: &'a KvKey,
+    /// Any text that changes when the source's log starts over or loses its end.
+    pub log: &'a str,
+    /// Whether to compute the [`KvChecksum`].
+    pub wants_checksum: bool,
+}
+
+/// What a source has under a prefix now, without the keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvSourceSummary {
+    /// The origin of its keys.
+    pub origin: KvOrigin,
+    /// The position of a copy that has exactly these keys.
+    pub position: KvCopyPosition,
+    /// The time of its last restore in Unix seconds, or 0.
+    pub restored_seconds: u64,
+    /// The checksum, if it was requested and the source's version has it.
+    pub checksum: Option<KvChecksum>,
+}
+
+impl KvSourceSummary {
+    /// Returns as much as a page shows, which is all that an older version sends.
+    pub fn of_page(page: &KvCopyPage) -> Self {
+        let mut checksum = KvChecksum::default();
+        for (key, value) in &page.changes {
+            if let Some(value) = value {
+                checksum.add(key, value);
+            }
+        }
+        let has_all_keys = page.is_listing && page.is_complete();
+        let checksum = has_all_keys.then_some(checksum);
+        Self { origin: page.origin, position: page.next.clone(), restored_seconds: 0, checksum }
+    }
+}
+
+/// A page as it travels between datacenters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvSourcePage {
+    /// The page.
+    pub page: KvCopyPage,
+    /// Whether the page ends a pass that was taken from one state, so that the staged keys may be published.
+    pub completes_state: bool,
+    /// The checksum of that state, if it was requested.
+    pub checksum: Option<KvChecksum>,
+}
+
+/// How a copy goes on after a [`KvSourceSummary`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KvResumption {
+    /// It has the source's keys already, and takes its position.
+    Equal,
+    /// It fetches the changes since its position.
+    Continue,
+    /// Its position means nothing to the source, but it has nothing to lose, and fetches all keys.
+    List,
+    /// The source's history has changed, and following it would change keys.
+    Freeze,
 }
 
 /// The part of an entry that is copied. Sessions belong to one datacenter, so locks are not.
@@ -110,8 +245,11 @@ pub struct KvCopyPage {
     /// Whether `changes` has every key of the range, so that the source lacks any other.
     pub is_listing: bool,
     /// The keys in ascending order, with `None` for a deleted one.
-    #[serde(deserialize_with = "deserialize_changes")]
+    #[serde(deserialize_with = "deserialize_bounded")]
     pub changes: Vec<(KvKey, Option<KvCopiedValue>)>,
+    /// Keys for [`KvCopy::session_keys`]. Any other key with a value in `changes` leaves that set.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_bounded")]
+    pub session_keys: Vec<KvKey>,
     /// The position after this page.
     pub next: KvCopyPosition,
 }
@@ -129,14 +267,14 @@ impl KvCopyPage {
 }
 
 /// Stops at the limit, because a change of four bytes takes about twenty times as much memory.
-fn deserialize_changes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<(KvKey, Option<KvCopiedValue>)>, D::Error> {
-    input.deserialize_seq(KvChangesVisitor)
+fn deserialize_bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(input: D) -> Result<Vec<T>, D::Error> {
+    input.deserialize_seq(KvChangesVisitor(PhantomData))
 }
 
-struct KvChangesVisitor;
+struct KvChangesVisitor<T>(PhantomData<T>);
 
-impl<'de> de::Visitor<'de> for KvChangesVisitor {
-    type Value = Vec<(KvKey, Option<KvCopiedValue>)>;
+impl<'de, T: Deserialize<'de>> de::Visitor<'de> for KvChangesVisitor<T> {
+    type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "at most {PAGE_CHANGES_MAX} changes")
@@ -168,7 +306,7 @@ pub enum KvReplicationChange {
         /// Whether existing keys, or a copy of the same prefix from elsewhere, may be replaced.
         may_replace: bool,
     },
-    /// Stops copying a prefix. Its keys stay, and become writable.
+    /// Stops copying a prefix. Its keys stay, and become writable. See [`KvCopy::session_keys`] for what follows it.
     Remove(KvKey),
     /// Applies a page of the source.
     Copy {
@@ -251,6 +389,9 @@ pub enum KvCopyFailure {
     /// This datacenter has not committed the page.
     #[error("this datacenter cannot commit the changes")]
     NotCommitted,
+    /// The source's history has changed, and following it would change keys. No source sends this.
+    #[error("the source was restored or rolled back, and its keys differ")]
+    Diverged,
 }
 
 /// A part of the replication of keys in a snapshot.
@@ -260,10 +401,17 @@ pub enum KvReplicationRecord {
     Origin(KvOrigin),
     /// A grant.
     Grant(KvGrant),
-    /// A copy.
+    /// A copy. It is repeated with the parts of its [`KvCopy::session_keys`], so that no record grows with them.
     Copy(KvCopy),
     /// A staged change, with `None` for a deletion.
     Staged(KvKey, Option<KvCopiedValue>),
+}
+
+impl KvReplicationRecord {
+    /// Returns whether the record only adds to [`KvCopy::session_keys`].
+    pub(crate) fn has_session_keys(&self) -> bool {
+        matches!(self, Self::Copy(copy) if !copy.session_keys.is_empty())
+    }
 }
 
 /// Returns what a key counts towards the size of a copy or a page.

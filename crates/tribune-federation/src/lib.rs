@@ -35,6 +35,7 @@ pub use dc_layer::DcLayer;
 pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul, keeps_permissions_in_consul};
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
+pub use kv_replication::{KvDownload, KvReceivedPage};
 pub use links::{FederationLog, Links, LinksConfig, WanAddressFilter, WanJoinError};
 pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore, SiblingServers};
 pub use topology::{FeedHeartbeat, WanRoute, WanTopology};

@@ -9,7 +9,7 @@
 //! 4. Readers see deployments and failovers within a deadline, during an outage and after each event that the next one
 //!    does not overlap.
 //! 5. With three datacenters, a replicated prefix never loses a key that its source has, and a lock that two sites
-//!    contend for never has two holders.
+//!    contend for never has two holders. Only a restore of the source may freeze a copy until a command releases it.
 //!
 //! A failure prints the seed and the story so far. The seed fixes the story but not the timing of the processes. To play
 //! it again: `TRIBUNE_TEST_SEED=N TRIBUNE_TEST_SEEDS=1 .ci/suite resilience new_stories`.

@@ -15,7 +15,9 @@ impl RunningNode {
         let is_leader = server.replica.cluster().is_leader;
         let known = self.kv_copies.lock().clone();
         let describe = |copy: &KvCopy| {
-            let progress = is_leader.then(|| known.get(&copy.subscription.prefix).copied().unwrap_or_default());
+            let progress = is_leader.then(|| known.get(&copy.subscription.prefix).cloned().unwrap_or_default());
+            let progress = progress.as_ref();
+            let freeze = progress.and_then(|progress| progress.freeze.as_ref());
             // The progress may still be that of a copy that this one has replaced.
             let lag = progress.filter(|_| copy.completed_at.is_some()).and_then(|progress| progress.lag(copy));
             KvCopyBody {
@@ -26,7 +28,10 @@ impl RunningNode {
                 is_complete: copy.completed_at.is_some(),
                 // Zero means current, so this rounds up.
                 lag_seconds: lag.map(|lag| lag.as_secs_f64().ceil() as u64),
-                failure: progress.and_then(|progress| progress.failure).map(KvFreezeReason::Known),
+                is_behind: progress.is_some_and(|progress| progress.is_behind(copy)),
+                failure: freeze.map(|freeze| KvFreezeReason::Known(freeze.reason)),
+                failure_detail: freeze.and_then(|freeze| freeze.detail.clone()),
+                session_keys: (!copy.session_keys.is_empty()).then(|| copy.session_keys.len()),
             }
         };
         state.kv_copies().map(describe).collect()

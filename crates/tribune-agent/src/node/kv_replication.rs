@@ -1,21 +1,22 @@
 //! Follows the sources of replicated prefixes while this server leads, and commits their pages. The rules are in
 //! [`tribune_core::kv_replication`]. Every failure only freezes a copy, and is retried.
 
+mod follower;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
-use tribune_core::kv_replication::{
-    KvCopy, KvCopyFailure, KvCopyPage, KvCopyPosition, KvReplicationChange, KvReplicationRefusal, KvSubscription,
-};
-use tribune_core::{Authority, Backoff, Command, CommandOutcome, CommandRefusal, Index, KvKey, Timestamp};
+use tribune_core::kv_replication::{KvCopy, KvSubscription};
+use tribune_core::{Backoff, KvKey, Timestamp};
 use tribune_federation::Forwarder;
 use tribune_raft::Replica;
 
 use super::{RunningNode, RunningRole};
 use crate::leader::repeat_while_leading;
+use follower::{KvCopyStep, KvFollower, KvFreeze};
 
 /// Time for which the source holds a call without changes. It bounds how late a revoked grant is noticed.
 const QUERY_WAIT: Duration = Duration::from_secs(10);
@@ -23,24 +24,31 @@ const QUERY_WAIT: Duration = Duration::from_secs(10);
 /// Interval between checks whether an operator or a restore has changed what is copied.
 const SUBSCRIPTIONS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Minimum time between calls that bring nothing, so that a source that never waits causes no busy loop.
-const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-
 /// Initial backoff after a failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 
 /// Maximum backoff after a failure.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
+/// The lag from which a copy that is not frozen is a problem. A few pages at 1 Mbit/s take less.
+const LAG_MAX: Duration = Duration::from_secs(30);
+
+/// The number of unpublished passes from which a first copy is a problem. A large prefix that changes needs one.
+const UNPUBLISHED_PASSES_MAX: u32 = 3;
+
 /// What the leader knows about a copy beyond the replicated state.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct KvCopyProgress {
     /// When the keys were last known to equal those of the source.
     confirmed_at: Option<Timestamp>,
     /// Whether they still do, because the source would have ended the open call otherwise.
     is_current: bool,
+    /// Since when this leader has followed the source without a failure.
+    following_since: Option<Instant>,
+    /// The passes that have ended since the keys were last published.
+    unpublished_passes: u32,
     /// Why the copy is frozen, if it is.
-    pub(crate) failure: Option<KvCopyFailure>,
+    pub(super) freeze: Option<KvFreeze>,
 }
 
 /// The progress of each copy by its prefix. Empty unless this server leads.
@@ -56,15 +64,33 @@ impl KvCopyProgress {
         let confirmed_at = self.confirmed_at.max(copy.completed_at)?;
         Some(Timestamp::from(SystemTime::now()).duration_since(confirmed_at))
     }
-}
 
-/// The replication of one prefix during one term of leadership.
-struct KvFollower<'a> {
-    node: &'a RunningNode,
-    replica: &'a Replica,
-    forwarder: &'a Forwarder,
-    term: u64,
-    subscription: &'a KvSubscription,
+    /// Returns whether the copy follows its source, but too slowly. After an election or a partition, it first gets the
+    /// time to catch up.
+    pub(crate) fn is_behind(&self, copy: &KvCopy) -> bool {
+        let has_had_time = self.following_since.is_some_and(|since| since.elapsed() >= LAG_MAX);
+        has_had_time && self.lag(copy).map_or(self.unpublished_passes >= UNPUBLISHED_PASSES_MAX, |lag| lag >= LAG_MAX)
+    }
+
+    /// Records a step, which is `None` if it has failed.
+    fn record(&mut self, step: Option<KvCopyStep>, freeze: Option<KvFreeze>) {
+        let now = Timestamp::from(SystemTime::now());
+        match step {
+            Some(KvCopyStep::Current) => self.confirmed_at = Some(now),
+            Some(KvCopyStep::Published { taken_at }) => self.confirmed_at = Some(taken_at),
+            // The source has only now ended the open call.
+            Some(_) if self.is_current => self.confirmed_at = Some(now),
+            Some(_) | None => {}
+        }
+        match step {
+            Some(KvCopyStep::Current | KvCopyStep::Published { .. }) => self.unpublished_passes = 0,
+            Some(KvCopyStep::Outdated) => self.unpublished_passes = self.unpublished_passes.saturating_add(1),
+            Some(KvCopyStep::Fetching | KvCopyStep::Staged) | None => {}
+        }
+        self.is_current = step == Some(KvCopyStep::Current);
+        self.following_since = if freeze.is_some() { None } else { self.following_since.or(Some(Instant::now())) };
+        self.freeze = freeze;
+    }
 }
 
 impl RunningNode {
@@ -85,7 +111,7 @@ impl RunningNode {
         let (subscriptions, _) = &followed;
         self.kv_copies.lock().retain(|prefix, _| subscriptions.iter().any(|kept| kept.prefix == *prefix));
 
-        let follow = |subscription| KvFollower { node: self, replica, forwarder, term, subscription }.run();
+        let follow = |subscription| self.follow(subscription, KvFollower::new(replica, forwarder, term, subscription));
         let following = async {
             join_all(subscriptions.iter().map(follow)).await;
             std::future::pending().await
@@ -104,95 +130,35 @@ impl RunningNode {
             self.kv_copies.lock().clear();
         }
     }
-}
 
-impl KvFollower<'_> {
-    /// Never returns.
-    async fn run(self) {
-        let KvSubscription { prefix, source, .. } = self.subscription;
+    /// Follows one prefix and reports its progress. Never returns.
+    async fn follow(&self, subscription: &KvSubscription, mut follower: KvFollower<'_>) {
+        let KvSubscription { prefix, source, .. } = subscription;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let mut progress = self.node.kv_copies.lock().get(prefix).copied().unwrap_or_default();
+        let mut progress = self.kv_copies.lock().get(prefix).cloned().unwrap_or_default();
         progress.is_current = false;
-        // A heartbeat advances the position without a log entry, so that it stays ahead of the source's tombstones.
-        let mut advanced = None;
+        self.kv_copies.lock().insert(prefix.clone(), progress.clone());
         loop {
-            self.node.kv_copies.lock().insert(prefix.clone(), progress);
             // Until the copy is current, an immediate response tells sooner that it is.
             let wait = if progress.is_current { QUERY_WAIT } else { Duration::ZERO };
-            let copied = self.copy_page(wait, &mut advanced).await;
-            let failure = copied.err();
-            if failure != progress.failure {
-                match failure {
-                    Some(reason) => warn!(%prefix, from = %source, %reason, "the replicated keys are frozen"),
-                    None => info!(%prefix, from = %source, "the replication of keys has resumed"),
+            let step = follower.step(wait).await;
+            let freeze = follower.freeze().cloned();
+            match (&progress.freeze, &freeze) {
+                (Some(old), Some(new)) if old.reason == new.reason => {}
+                (_, Some(KvFreeze { reason, detail })) => {
+                    warn!(%prefix, from = %source, %reason, detail = detail.as_deref(), "the replicated keys are frozen");
                 }
+                (Some(_), None) => info!(%prefix, from = %source, "the replication of keys has resumed"),
+                (None, None) => {}
             }
-            progress.failure = failure;
-            progress.is_current = copied == Ok(true);
-            if progress.is_current {
-                progress.confirmed_at = Some(Timestamp::from(SystemTime::now()));
-            }
+            progress.record(step, freeze);
+            self.kv_copies.lock().insert(prefix.clone(), progress.clone());
 
-            if failure.is_some() {
-                self.node.kv_copies.lock().insert(prefix.clone(), progress);
-                sleep(backoff.next_delay()).await;
-            } else {
-                backoff.reset();
-            }
-        }
-    }
-
-    /// Fetches and commits one page. Returns whether the keys then equal those of the source.
-    async fn copy_page(
-        &self,
-        wait: Duration,
-        advanced: &mut Option<(Index, KvCopyPosition)>,
-    ) -> Result<bool, KvCopyFailure> {
-        let KvSubscription { prefix, source, origin, .. } = self.subscription;
-        let stored =
-            self.replica.state().kv_copy(prefix).filter(|copy| copy.subscription == *self.subscription).cloned();
-        let Some(copy) = stored else {
-            // The caller is about to notice that the copy was removed or replaced.
-            sleep(SUBSCRIPTIONS_INTERVAL).await;
-            return Ok(false);
-        };
-        let position = match advanced {
-            Some((revision, position)) if *revision == copy.revision => position,
-            _ => &copy.position,
-        };
-
-        let began = Instant::now();
-        let page = self.forwarder.fetch_kv_page(source, prefix, position, wait).await?;
-        if page.origin != *origin {
-            return Err(KvCopyFailure::OtherOrigin);
-        }
-        if !page.is_heartbeat() || copy.is_staging || copy.completed_at.is_none() {
-            return self.commit(copy.revision, page).await;
-        }
-        *advanced = Some((copy.revision, page.next));
-        if !wait.is_zero() {
-            sleep_until(began + HEARTBEAT_INTERVAL_MIN).await;
-        }
-        Ok(true)
-    }
-
-    async fn commit(&self, revision: Index, page: KvCopyPage) -> Result<bool, KvCopyFailure> {
-        let KvSubscription { prefix, source, .. } = self.subscription;
-        let is_complete = page.is_complete();
-        debug!(%prefix, from = %source, changes = page.changes.len(), page.is_listing, is_complete, "copying keys");
-        let at = Timestamp::from(SystemTime::now());
-        let change = KvReplicationChange::Copy { prefix: prefix.clone(), revision, page, at };
-        let command = Command::KvReplication(Box::new(change));
-        match self.replica.propose_as_leader(self.term, &Authority::Unrestricted, command).await {
-            Ok(CommandOutcome::Refused(CommandRefusal::KvReplication(KvReplicationRefusal::Page(failure)))) => {
-                Err(failure)
-            }
-            // An earlier page with an unknown outcome has been applied, or an operator has changed the copy.
-            Ok(CommandOutcome::Refused(_)) => Ok(false),
-            Ok(_) => Ok(is_complete),
-            Err(error) => {
-                debug!(%prefix, %error, "cannot commit replicated keys");
-                Err(KvCopyFailure::NotCommitted)
+            match step {
+                None => sleep(backoff.next_delay()).await,
+                // The same failure may follow.
+                Some(KvCopyStep::Fetching) => {}
+                Some(_) => backoff.reset(),
             }
         }
     }

@@ -79,6 +79,11 @@ pub enum AgentFinding {
         /// Why not.
         reason: KvFreezeReason,
     },
+    /// As the leader, it gets the changes of keys that its datacenter copies too slowly.
+    KvCopyBehind {
+        /// The datacenter that writes them.
+        source: String,
+    },
     /// It has a problem whose details are only for its own callers.
     LocalProblem {
         /// The kind of that problem.
@@ -100,8 +105,11 @@ impl AgentFinding {
         Self::ChecksNotRun { reason, count, node }
     }
 
-    /// Returns the finding for a copy of another datacenter's keys, if it is frozen.
+    /// Returns the finding for a copy of another datacenter's keys, if it is frozen or behind.
     pub fn of_kv_copy(copy: &KvCopyBody) -> Option<Self> {
+        if copy.is_behind {
+            return Some(Self::KvCopyBehind { source: copy.from.clone() });
+        }
         Some(Self::KvCopyFrozen { source: copy.from.clone(), reason: copy.failure.clone()? })
     }
 

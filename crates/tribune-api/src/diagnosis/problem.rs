@@ -112,6 +112,8 @@ pub enum ProblemKind {
     AclReplication,
     /// Keys that are copied from another datacenter no longer follow it.
     KvCopyFrozen,
+    /// Keys that are copied from another datacenter follow it too slowly.
+    KvCopyBehind,
     /// A server's certificate, or a CA that was imported from Consul, is near its end.
     CertificateExpiring,
     /// During a migration, the idle Consul is not kept current.

@@ -5,6 +5,7 @@
 //! every absent key and every prefix.
 
 mod prefix_trie;
+mod shared_deletions;
 
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use crate::model::Versioned;
 use crate::session::SessionId;
 
 use prefix_trie::PrefixTrie;
+use shared_deletions::SharedDeletions;
 
 /// The table of keys.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,6 +30,8 @@ pub(super) struct KvTable {
     pub(super) tombstones: Tombstones<KvKey>,
     /// The newest index below each prefix, of keys and tombstones.
     prefix_indexes: PrefixTrie,
+    /// The deletions that the copies in other datacenters may still need.
+    pub(super) shared_deletions: SharedDeletions,
 }
 
 impl KvTable {
@@ -172,6 +176,7 @@ impl StateChange<'_> {
         self.recorder.record_key(Some(&old.value), None);
         self.state.sessions.set_key_holder(key, old.value.session.as_ref(), None);
         self.state.keys.entries.remove(key);
+        self.state.note_shared_deletion(key, self.index);
     }
 
     /// A key that was created and removed by the same command was never visible.

@@ -1,7 +1,8 @@
 //! The grants and copies of replicated prefixes, and the commands that change them. `source` builds the pages that
-//! this module applies.
+//! this module applies, and `verification` compares a copy with its source.
 
 mod source;
+mod verification;
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -15,8 +16,9 @@ use crate::command::CommandRefusal;
 use crate::ids::Index;
 use crate::kv::{KvEntry, KvKey, KvRefusal};
 use crate::kv_replication::{
-    KV_COPIES_MAX, KV_GRANTS_MAX, KvCopiedValue, KvCopy, KvCopyFailure, KvCopyPage, KvCopyPosition, KvGrant, KvOrigin,
-    KvReplicationChange, KvReplicationRecord, KvReplicationRefusal, KvSubscription, copied_bytes,
+    KV_COPIES_MAX, KV_GRANTS_MAX, KV_SESSION_KEYS_PER_PART, KvCopiedValue, KvCopy, KvCopyFailure, KvCopyPage,
+    KvCopyPosition, KvGrant, KvOrigin, KvReplicationChange, KvReplicationRecord, KvReplicationRefusal, KvSubscription,
+    copied_bytes,
 };
 use crate::time::Timestamp;
 
@@ -37,7 +39,7 @@ impl KvReplicationTable {
     pub(super) fn records(&self) -> impl Iterator<Item = KvReplicationRecord> + '_ {
         let origin = self.origin.map(KvReplicationRecord::Origin);
         let grants = self.grants.iter().cloned().map(KvReplicationRecord::Grant);
-        let copies = self.copies.values().cloned().map(KvReplicationRecord::Copy);
+        let copies = self.copies.values().flat_map(copy_records);
         let staged = self.staged.iter().map(|(key, value)| KvReplicationRecord::Staged(key.clone(), value.clone()));
         origin.into_iter().chain(grants).chain(copies).chain(staged)
     }
@@ -46,7 +48,10 @@ impl KvReplicationTable {
         match record {
             KvReplicationRecord::Origin(origin) => self.origin = Some(origin),
             KvReplicationRecord::Grant(grant) => drop(self.grants.insert(grant)),
-            KvReplicationRecord::Copy(copy) => drop(self.copies.insert(copy.subscription.prefix.clone(), copy)),
+            KvReplicationRecord::Copy(copy) => match self.copies.get_mut(&copy.subscription.prefix) {
+                Some(first) => first.session_keys.extend(copy.session_keys),
+                None => drop(self.copies.insert(copy.subscription.prefix.clone(), copy)),
+            },
             KvReplicationRecord::Staged(key, value) => drop(self.staged.insert(key, value)),
         }
     }
@@ -176,6 +181,7 @@ impl State {
             is_staging: false,
             bytes,
             completed_at: None,
+            session_keys: OrdSet::new(),
         };
         table.copies.insert(prefix.clone(), copy);
         Ok(())
@@ -216,6 +222,10 @@ impl State {
         for (key, value) in changes {
             let size = |value: Option<&KvCopiedValue>| value.map_or(0, |_| copied_bytes(&key, value));
             let visible = self.keys.entries.get(&key).map(|entry| copied_value(&entry.value));
+            // A deleted key stays in the set for as long as readers see it.
+            if value.is_some() || visible.is_none() {
+                copy.session_keys.remove(&key);
+            }
             let before = staged.remove(&key).unwrap_or_else(|| visible.clone());
             bytes = (bytes + size(value.as_ref())).saturating_sub(size(before.as_ref()));
             if value != visible {
@@ -227,12 +237,21 @@ impl State {
             return Err(KvCopyFailure::TooLarge);
         }
 
+        for key in &page.session_keys {
+            let exists = staged.get(key).map_or_else(|| self.keys.entries.contains_key(key), Option::is_some);
+            if exists && key.as_str().starts_with(prefix.as_str()) {
+                copy.session_keys.insert(key.clone());
+            }
+        }
         copy.bytes = bytes;
         copy.revision = self.index;
         copy.position = page.next.clone();
         copy.is_staging = !page.is_complete();
         if page.is_complete() {
             copy.completed_at = Some(at);
+            for (deleted, _) in keys_in(staged, prefix, None, None).filter(|(_, value)| value.is_none()) {
+                copy.session_keys.remove(deleted);
+            }
         }
         Ok(())
     }
@@ -250,6 +269,9 @@ impl StateChange<'_> {
         } else {
             table != *self.state.kv_replication
         };
+        if let KvReplicationChange::Allow(..) | KvReplicationChange::Revoke(_) = change {
+            self.state.keys.shared_deletions.note_changed_grants();
+        }
         self.state.kv_replication = Arc::new(table);
         Ok(is_changed)
     }
@@ -259,6 +281,7 @@ impl StateChange<'_> {
         for grant in self.state.kv_replication.grants.clone() {
             if self.state.federation.datacenter(&grant.to).is_some_and(|entry| entry.is_removed) {
                 Arc::make_mut(&mut self.state.kv_replication).grants.remove(&grant);
+                self.state.keys.shared_deletions.note_changed_grants();
             }
         }
     }
@@ -273,6 +296,17 @@ impl StateChange<'_> {
             }
         }
     }
+}
+
+/// Returns the record of a copy without its session keys, followed by one for each part of those.
+fn copy_records(copy: &KvCopy) -> Vec<KvReplicationRecord> {
+    let with = |session_keys| KvReplicationRecord::Copy(KvCopy { session_keys, ..copy.clone() });
+    let mut records = vec![with(OrdSet::new())];
+    let keys: Vec<KvKey> = copy.session_keys.iter().cloned().collect();
+    for part in keys.chunks(KV_SESSION_KEYS_PER_PART) {
+        records.push(with(part.iter().cloned().collect()));
+    }
+    records
 }
 
 fn copied_value(entry: &KvEntry) -> KvCopiedValue {

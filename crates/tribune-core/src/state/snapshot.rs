@@ -289,8 +289,8 @@ impl State {
             .chain(self.topic_records())
     }
 
-    /// Returns the records without tombstones, floors and the ACL journal. Versions may retain different numbers of
-    /// them, and no stored value depends on them.
+    /// Returns the records without tombstones, floors, the ACL journal and the session keys of copies. Versions may
+    /// retain different numbers of them, and no stored value depends on them.
     pub fn records_without_tombstones(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let floor = Index::default();
         self.records().filter_map(move |record| match record {
@@ -302,6 +302,7 @@ impl State {
             }
             SnapshotRecord::Topic(topic, _) if self.is_absent(&topic) => None,
             SnapshotRecord::AclJournal(_) => None,
+            SnapshotRecord::KvReplication(record) if record.has_session_keys() => None,
             other => Some(other),
         })
     }

@@ -1,6 +1,6 @@
 //! Handlers for `/v1/tribune/kv-replication`: the prefixes that other datacenters may copy, and the copies of theirs.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::response::Response;
@@ -10,9 +10,11 @@ use tribune_api::kv_replication::{KvFreezeReason, KvGrantBody, KvReplicationBody
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::kv_replication::{
-    KV_COPY_BYTES_DEFAULT, KvCopyFailure, KvGrant, KvOrigin, KvReplicationChange, KvSubscription,
+    KV_COPY_BYTES_DEFAULT, KvCopyFailure, KvCopyPosition, KvGrant, KvOrigin, KvReplicationChange, KvSubscription,
 };
-use tribune_core::{Command, DatacenterName, KvKey};
+use tribune_core::{
+    Authority, Command, CommandOutcome, DatacenterName, Index, KvChange, KvKey, State, Transaction, TxnOp,
+};
 
 use super::federation::parse_datacenter;
 use crate::error::Error;
@@ -28,6 +30,12 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum wait for the source of a new copy. It is below the timeout of an agent that has forwarded the request.
 const SOURCE_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// Maximum number of keys in one of the transactions that delete session keys, which keeps a log entry below 1 MiB.
+const DELETIONS_MAX: usize = 128;
+
+/// How often such a transaction is proposed. It is refused if an application has just written one of its keys.
+const DELETION_ATTEMPTS_MAX: usize = 5;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
@@ -104,11 +112,86 @@ async fn add_copy(mut context: Authorized<ServerContext>, query: Query) -> Resul
     context.authority = context.dc.current_authority(&state, &context.authority).await?;
     let bytes_max = bytes_max.or(state.kv_copy(&prefix).map(|copy| copy.subscription.bytes_max));
     let subscription = KvSubscription { prefix, source, origin, bytes_max: bytes_max.unwrap_or(KV_COPY_BYTES_DEFAULT) };
-    apply(&context, KvReplicationChange::Add { subscription, may_replace: query.has_flag("replace") }, &query).await
+    let may_replace = query.has_flag("replace");
+    let confirmation =
+        apply(&context, KvReplicationChange::Add { subscription: subscription.clone(), may_replace }, &query).await?;
+    if may_replace {
+        give_up_keys(&context, &subscription).await?;
+    }
+    Ok(confirmation)
 }
 
-async fn remove_copy(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    apply(&context, KvReplicationChange::Remove(parse_prefix(&query)?), &query).await
+/// Lets an existing copy take whatever its source has now, even if that was restored or rolled back.
+async fn give_up_keys(context: &Authorized<ServerContext>, subscription: &KvSubscription) -> Result<(), Error> {
+    let state = context.dc.replica.state();
+    let Some(copy) = state.kv_copy(&subscription.prefix).filter(|copy| copy.completed_at.is_some()) else {
+        return Ok(());
+    };
+    let page = copy.page_moving_to(KvCopyPosition::REPLACEABLE);
+    let prefix = subscription.prefix.clone();
+    let change = KvReplicationChange::Copy { prefix, revision: copy.revision, page, at: SystemTime::now().into() };
+    if let CommandOutcome::Refused(refusal) = context.propose(Command::KvReplication(Box::new(change))).await? {
+        debug!(?refusal, "not replacing the keys of a copy because it has just followed its source");
+    }
+    Ok(())
+}
+
+/// Takes a prefix over. The sessions of the source do not exist here, so the keys that would end with them end now.
+async fn remove_copy(
+    mut context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let prefix = parse_prefix(&query)?;
+    context.authority.require_write_below(prefix.as_str())?;
+    // A server that was upgraded a moment ago may not know all session keys yet, but the leader has checked its own.
+    context.forward_unless_leader(&query, call).await?;
+    let before = context.dc.replica.confirmed_state().await?;
+    context.authority = context.dc.current_authority(&before, &context.authority).await?;
+    let confirmation = apply(&context, KvReplicationChange::Remove(prefix.clone()), &query).await?;
+
+    let keys: Vec<&KvKey> = before.kv_copy(&prefix).into_iter().flat_map(|copy| &copy.session_keys).collect();
+    for (number, part) in keys.chunks(DELETIONS_MAX).enumerate() {
+        if let Err(error) = delete_unchanged(&context, &before, part).await {
+            let left = keys.len() - number * DELETIONS_MAX;
+            let text = format!(
+                "the copy was removed, but up to {left} keys that a session of the source held may remain, from \"{}\" \
+                 on; delete them with `tribune kv delete`: {}",
+                part[0],
+                ApiError::from(error)
+            );
+            return Err(ApiError::server_error(text).into());
+        }
+    }
+    Ok(confirmation)
+}
+
+/// Deletes those of the keys that nothing has written since `before`.
+async fn delete_unchanged(context: &Authorized<ServerContext>, before: &State, keys: &[&KvKey]) -> Result<(), Error> {
+    let mut attempts = 0;
+    loop {
+        let state = context.dc.replica.state();
+        let mut deletions = Vec::new();
+        for key in keys {
+            if let Some(index) = modify_index(before, key)
+                && modify_index(&state, key) == Some(index)
+            {
+                deletions.push(TxnOp::Kv(KvChange::Delete { key: KvKey::clone(key), only_at: Some(index) }));
+            }
+        }
+        if deletions.is_empty() {
+            return Ok(());
+        }
+        attempts += 1;
+        let deleted = context.apply(Command::Transaction(Box::new(Transaction(deletions)))).await;
+        if deleted.is_ok() || attempts == DELETION_ATTEMPTS_MAX {
+            return deleted;
+        }
+    }
+}
+
+fn modify_index(state: &State, key: &KvKey) -> Option<Index> {
+    state.view(&Authority::Unrestricted).kv_entry(key).map(|entry| entry.modified)
 }
 
 async fn apply(

@@ -185,6 +185,7 @@ pub(super) fn rebuild(fleet: &mut Fleet, keeps_address: bool, random: &mut StdRn
     let mut lost = std::mem::take(&mut fleet.servers);
     lost.iter_mut().for_each(FleetHost::power_off);
     fleet.workload.oracle().is_restoring = true;
+    fleet.workload.oracle().may_have_diverged = true;
     let arguments = format!("init -restore={} -secret-file={}", backup.display(), secret.display());
     let has_replaced_server = fleet.outcasts.iter().any(|outcast| outcast.name.starts_with("server"));
     step("restore", || match succeeded(machine.host_command(&arguments).output()?) {

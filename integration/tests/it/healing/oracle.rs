@@ -27,6 +27,8 @@ pub(super) struct Oracle {
     pub(super) may_be_provisional: bool,
     /// Whether a backup was restored, and some host may not have registered again.
     pub(super) is_restoring: bool,
+    /// Whether a backup was restored since the copies of shared keys last followed their sources.
+    pub(super) may_have_diverged: bool,
     /// The only address that a failover may return for now.
     pub(super) pinned_failover: Option<Ipv4Addr>,
     /// The running readers. A history ends when the reader's agent stops.

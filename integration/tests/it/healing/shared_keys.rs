@@ -17,7 +17,7 @@ use tribune_integration::step::wait;
 use super::oracle::Oracle;
 use super::readers::time_of_day;
 use super::workload::locked;
-use crate::wan_acceptance::key_replication::{add, allow, set};
+use crate::wan_acceptance::key_replication::{add, allow, is_frozen, set};
 
 /// The source and the destination of each prefix, which has the name of its source.
 const COPIES: [(&str, &str); 2] = [("dc1", "dc2"), ("dc2", "dc1")];
@@ -30,6 +30,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// The running writers, readers and contenders.
 pub(super) struct SharedKeys {
     observed: Arc<Observed>,
+    /// A server of dc2, which copies the keys of dc1.
+    destination: Agent,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -64,7 +66,7 @@ impl SharedKeys {
             wait("it can be read", || observed.read(&sites[0], number));
         }
 
-        let mut shared = Self { observed, threads: Vec::new() };
+        let mut shared = Self { observed, destination: sites[0].clone(), threads: Vec::new() };
         for (number, (source, _)) in COPIES.into_iter().enumerate() {
             shared.repeat(&sites[1], move |observed, agent| observed.write(agent, source));
             shared.repeat(&sites[0], move |observed, agent| observed.read(agent, number));
@@ -79,10 +81,22 @@ impl SharedKeys {
         let written = generation.load(Ordering::SeqCst);
         let acquired = acquisitions.load(Ordering::SeqCst);
         wait("the copies follow, and the lock is acquired", || {
+            self.follow_restored_source()?;
             ensure!(copied.iter().all(|seen| seen.load(Ordering::SeqCst) > written), "{copied:?} of {generation:?}");
             ensure!(acquisitions.load(Ordering::SeqCst) > acquired, "the lock has not been acquired again");
             Ok(())
         });
+        locked(&self.observed.oracle).may_have_diverged = false;
+    }
+
+    /// Does what `status` in dc2 advises after a restore of dc1. Without a restore, the copy must not need it.
+    fn follow_restored_source(&self) -> Result<()> {
+        if is_frozen(&self.destination, "diverged").is_err() {
+            return Ok(());
+        }
+        let may_have_diverged = locked(&self.observed.oracle).may_have_diverged;
+        assert!(may_have_diverged, "the copy in dc2 has diverged although dc1 was not restored");
+        self.destination.run("kv replication add -from=dc1 -replace dc1/").map(drop)
     }
 
     /// Panics if a copy had a wrong shape, or the lock two holders.

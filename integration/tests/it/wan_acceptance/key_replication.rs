@@ -1,5 +1,8 @@
 //! A prefix of keys that one datacenter writes and others copy.
 
+mod restores;
+mod thin_lines;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,7 +13,7 @@ use tribune_integration::agent::{Agent, contains, index_of};
 use tribune_integration::step::{hold, report_measurement, step, timing, wait};
 use tribune_integration::{Member, eventually};
 
-use crate::wan_acceptance::identity::restore;
+pub(crate) use crate::wan_acceptance::identity::restore;
 use crate::wan_acceptance::lab::{Lab, defaults, single};
 
 const REPLICATION: &str = "/v1/tribune/kv-replication";
@@ -44,7 +47,7 @@ fn has(agent: &Agent, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn is_frozen(agent: &Agent, failure: &str) -> Result<()> {
+pub(crate) fn is_frozen(agent: &Agent, failure: &str) -> Result<()> {
     let status = agent.get(REPLICATION)?.json()?;
     ensure!(status["Copies"][0]["Failure"] == failure, "{status}");
     Ok(())
@@ -121,7 +124,7 @@ fn a_copy_is_read_only_and_outlasts_elections_a_partition_and_a_restart() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn only_the_original_source_or_its_backup_deletes_keys() {
+fn only_the_original_source_deletes_keys() {
     let mut lab = Lab::start_with_pki([single("copy"), single("source")], &defaults());
     let [copy, source] = lab.servers();
     step("set up", || allow(&source, "config/", "copy").and_then(|()| add(&copy, "config/", "source")));
@@ -134,7 +137,10 @@ fn only_the_original_source_or_its_backup_deletes_keys() {
     step("restore the copy", || restore(&copy, "/v1/snapshot", of_copy));
     wait("it catches up", || has(&copy, &["b=2"]));
     step("restore the source", || restore(&source, "/v1/snapshot", of_source.clone()));
-    wait("the copy goes back with it", || has(&copy, &["a=1"]));
+    wait("the copy is frozen", || is_frozen(&copy, "diverged"));
+    step("its keys stay", || has(&copy, &["b=2"]));
+    step("give them up", || copy.run("kv replication add -from=source -replace config/"));
+    step("the copy has gone back with its source", || has(&copy, &["a=1"]));
 
     let revoking = format!("{REPLICATION}/allowed?prefix=config/&to=copy");
     step("revoke the grant", || source.ok("DELETE", &revoking, &Value::Null));

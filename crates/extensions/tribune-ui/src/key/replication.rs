@@ -15,10 +15,10 @@ pub(crate) async fn find_copy(request: &PageRequest, name: &str) -> Option<KvCop
 /// Renders the source and the lag, with a link to where `name` can be changed.
 pub(crate) fn copy_notice(request: &PageRequest, copy: &KvCopyBody, name: &str) -> Markup {
     html! {
-        p.notice.warn[copy.failure.is_some()] role="note" {
+        p.notice.warn[copy.failure.is_some() || copy.is_behind] role="note" {
             strong { "Read-only." } " " code { (copy.prefix) } " is a copy of "
             a href=(request.link_below_in(&copy.from, "kv", name)) { (copy.from) } ": " (copy.describe_state())
-            @if let Some(reason) = &copy.failure { ", because " (reason.describe()) }
+            @if let Some(reason) = copy.describe_failure() { ", because " (reason) }
             "."
         }
     }

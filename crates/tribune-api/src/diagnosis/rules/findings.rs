@@ -37,8 +37,10 @@ impl Diagnosis<'_> {
                     AgentFinding::ChecksNotRun { reason, count, node } => {
                         self.check_unchecked(agent, *reason, *count, node)
                     }
-                    // The first is no problem, and `check_kv_copies` reports the second.
-                    AgentFinding::ExternalChecksRun { .. } | AgentFinding::KvCopyFrozen { .. } => {}
+                    // The first is no problem, and `check_kv_copies` reports the others.
+                    AgentFinding::ExternalChecksRun { .. }
+                    | AgentFinding::KvCopyFrozen { .. }
+                    | AgentFinding::KvCopyBehind { .. } => {}
                     AgentFinding::LocalProblem { problem } => self.check_local_problem(agent, *problem),
                     AgentFinding::Unknown => self.check_local_problem(agent, Kind::Unknown),
                 }

@@ -1,4 +1,4 @@
-//! The rule about prefixes of keys that no longer follow their source.
+//! The rules about prefixes of keys that no longer follow their source, or too slowly.
 
 use tribune_core::kv_replication::KvCopyFailure;
 
@@ -6,7 +6,7 @@ use super::Diagnosis;
 use crate::diagnosis::agent_finding::is_plain_name;
 use crate::diagnosis::wording::list_names;
 use crate::diagnosis::{AgentFinding, ProblemKind as Kind};
-use crate::kv_replication::KvFreezeReason;
+use crate::kv_replication::{KvCopyBody, KvFreezeReason};
 
 impl Diagnosis<'_> {
     /// Reports each source and reason once. The leader's findings reach every user, but only the list has the prefixes.
@@ -15,38 +15,62 @@ impl Diagnosis<'_> {
         let listed = status.kv_copies.iter().filter_map(AgentFinding::of_kv_copy);
         let mut reported = Vec::new();
         for finding in listed.chain(status.findings.values().flatten().cloned()) {
-            let AgentFinding::KvCopyFrozen { source, reason } = &finding else { continue };
+            let (AgentFinding::KvCopyFrozen { source, .. } | AgentFinding::KvCopyBehind { source }) = &finding else {
+                continue;
+            };
             if reported.contains(&finding) || !is_plain_name(source) {
                 continue;
             }
-
-            let copies = status.kv_copies.iter().filter(|copy| copy.from == *source);
-            let frozen = copies.filter(|copy| copy.failure.as_ref() == Some(reason));
-            let prefixes: Vec<String> = frozen.map(|copy| copy.prefix.clone()).collect();
-            let own = &status.datacenter;
-            let mut next = reason.remedy(source, own, if let [only] = &prefixes[..] { only } else { "PREFIX" });
-            if *reason == KvFreezeReason::Known(KvCopyFailure::NotFederated) {
-                next += &format!(
-                    " If {source} is gone for good, `tribune kv replication remove` in {own} keeps the keys and makes \
-                     them writable."
-                );
-            }
-            let mut keys = "Keys".to_owned();
-            if prefixes.is_empty() {
-                next += &format!(" `tribune kv replication list` in {own} shows the prefixes.");
-            } else {
-                keys = format!("The keys under {}", list_names(prefixes));
-            }
-            let what = format!("{keys} that {own} copies from {source} are frozen: {}.", reason.describe());
-            // An election at the source is no fault of this datacenter, which still serves the keys.
-            if reason.is_temporary() {
-                self.warn(Kind::KvCopyFrozen, source, &what, &format!("{next} The copy then resumes by itself."));
-            } else {
-                self.fault(Kind::KvCopyFrozen, source, &what, &next);
+            let has_finding = |copy: &&KvCopyBody| AgentFinding::of_kv_copy(copy).as_ref() == Some(&finding);
+            let copies: Vec<&KvCopyBody> = status.kv_copies.iter().filter(has_finding).collect();
+            match &finding {
+                AgentFinding::KvCopyFrozen { reason, .. } => self.report_frozen_copies(source, reason, &copies),
+                _ => self.report_slow_copies(source, &copies),
             }
             reported.push(finding);
         }
     }
+
+    fn report_frozen_copies(&mut self, source: &str, reason: &KvFreezeReason, copies: &[&KvCopyBody]) {
+        let own = &self.status.datacenter;
+        let mut next = reason.remedy(source, own, if let [only] = copies { &only.prefix } else { "PREFIX" });
+        if *reason == KvFreezeReason::Known(KvCopyFailure::NotFederated) {
+            next += &format!(
+                " If {source} is gone for good, `tribune kv replication remove` in {own} makes the keys writable, and \
+                 deletes those that would have ended with a session."
+            );
+        }
+        if copies.is_empty() {
+            next += &format!(" `tribune kv replication list` in {own} shows the prefixes.");
+        }
+        let why = copies.first().and_then(|copy| copy.describe_failure()).unwrap_or_else(|| reason.describe());
+        let what = format!("{} that {own} copies from {source} are frozen: {why}.", name_keys(copies));
+        // An election at the source is no fault of this datacenter, which still serves the keys.
+        if reason.is_temporary() {
+            self.warn(Kind::KvCopyFrozen, source, &what, &format!("{next} The copy then resumes by itself."));
+        } else {
+            self.fault(Kind::KvCopyFrozen, source, &what, &next);
+        }
+    }
+
+    fn report_slow_copies(&mut self, source: &str, copies: &[&KvCopyBody]) {
+        let own = &self.status.datacenter;
+        let what =
+            format!("{} that {own} copies from {source} are behind: the changes arrive too slowly.", name_keys(copies));
+        let next = format!(
+            "`tribune kv replication list` in {own} shows the lag. If it keeps growing, write less in {source}, copy a \
+             narrower prefix, or get more bandwidth between the two."
+        );
+        self.warn(Kind::KvCopyBehind, source, &what, &next);
+    }
+}
+
+fn name_keys(copies: &[&KvCopyBody]) -> String {
+    if copies.is_empty() {
+        return "Keys".to_owned();
+    }
+    let prefixes: Vec<String> = copies.iter().map(|copy| copy.prefix.clone()).collect();
+    format!("The keys under {}", list_names(prefixes))
 }
 
 #[cfg(test)]
@@ -55,7 +79,6 @@ mod tests {
 
     use super::*;
     use crate::diagnosis::{ClusterStatus, Problem, diagnose};
-    use crate::kv_replication::KvCopyBody;
 
     fn frozen(failure: KvCopyFailure) -> KvCopyBody {
         let failure = Some(KvFreezeReason::Known(failure));
@@ -68,7 +91,10 @@ mod tests {
         assert!(!tag.contains("secret"), "{tag}");
         let findings = [("s1".to_owned(), AgentFinding::from_tag(&tag))].into();
         let status = ClusterStatus { datacenter: "dc2".into(), findings, kv_copies, ..ClusterStatus::default() };
-        diagnose(&status, Timestamp::UNIX_EPOCH).into_iter().filter(|it| it.kind == Kind::KvCopyFrozen).collect()
+        diagnose(&status, Timestamp::UNIX_EPOCH)
+            .into_iter()
+            .filter(|it| matches!(it.kind, Kind::KvCopyFrozen | Kind::KvCopyBehind))
+            .collect()
     }
 
     #[test]
@@ -78,6 +104,32 @@ mod tests {
             let [problem] = &problems(&copy, listed)[..] else { panic!("expected one problem") };
             assert!(problem.is_critical() && problem.subject == "dc1");
             assert!(problem.next.contains(&format!("allow -to=dc2 {prefix}` in dc1")), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_diverged_copy_is_critical_and_has_both_ways_out() {
+        let copy = frozen(KvCopyFailure::Diverged);
+        let [problem] = &problems(&copy, vec![copy.clone()])[..] else { panic!("expected one problem") };
+        assert!(problem.is_critical());
+        for step in ["export secret/ > keys.json` in dc2", "import @keys.json` in dc1", "-replace secret/` in dc2"] {
+            assert!(problem.next.contains(step), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_refused_page_is_reported_with_the_error() {
+        let copy =
+            KvCopyBody { failure_detail: Some("the disk is full".into()), ..frozen(KvCopyFailure::NotCommitted) };
+        assert!(problems(&copy, vec![copy.clone()])[0].to_string().contains("the disk is full"));
+    }
+
+    #[test]
+    fn a_copy_that_is_behind_is_reported_on_every_host() {
+        let copy = KvCopyBody { failure: None, is_behind: true, ..frozen(KvCopyFailure::NoLeader) };
+        for listed in [vec![copy.clone()], Vec::new()] {
+            let [problem] = &problems(&copy, listed)[..] else { panic!("expected one problem") };
+            assert!(problem.kind == Kind::KvCopyBehind && problem.subject == "dc1", "{problem}");
         }
     }
 

@@ -1,5 +1,7 @@
 //! A source and a destination, connected without a network.
 
+mod history;
+
 use std::collections::BTreeMap;
 
 use crate::federation::FederationChange;
@@ -184,9 +186,38 @@ fn a_page_has_only_the_changes_until_tombstones_are_gone() {
 
     let unchanged = sites.copy.keys.index_of_key(&key("config/5"));
     lose_tombstones(&mut sites.source);
+    // A restart forgets the deletions that have no common tombstone.
+    sites.source = State::from_records(sites.source.records()).unwrap();
     assert!(sites.page().unwrap().is_listing);
     sites.catch_up();
     assert_eq!(sites.copy.keys.index_of_key(&key("config/5")), unchanged);
+}
+
+#[test]
+fn unrelated_deletions_cause_no_listing() {
+    let mut sites = Sites::new();
+    change(&mut sites.source, allow("other/", 1));
+    for number in 10..30 {
+        write(&mut sites.source, put(&format!("config/{number}"), "old"));
+    }
+    sites.catch_up();
+    lose_tombstones(&mut sites.source);
+    assert!(sites.page().unwrap().is_heartbeat());
+
+    for number in [11, 13, 15, 17, 19] {
+        write(&mut sites.source, delete(&format!("config/{number}")));
+    }
+    write(&mut sites.source, put("config/12", "new"));
+    write(&mut sites.source, put("config/13", "again"));
+    lose_tombstones(&mut sites.source);
+    write(&mut sites.source, delete("config/16"));
+    let mut sent = Vec::new();
+    while sites.page().is_ok_and(|page| !page.is_heartbeat()) {
+        sent.extend(sites.page().unwrap().changes.into_iter().map(|(key, _)| key.as_str()[PREFIX.len()..].to_owned()));
+        sites.step();
+    }
+    assert_eq!(sent, ["11", "12", "13", "15", "16", "17", "19"]);
+    sites.catch_up();
 }
 
 #[test]
@@ -257,7 +288,7 @@ fn a_page_with_too_many_changes_is_not_decoded() {
     let empty = Sites::new().page().unwrap();
     for (count, is_decoded) in [(65_536, true), (65_537, false)] {
         let page = KvCopyPage { changes: vec![(key("a"), None); count], ..empty.clone() };
-        let decoded = rmp_serde::from_slice::<KvCopyPage>(&rmp_serde::to_vec(&page).unwrap());
+        let decoded = rmp_serde::from_slice::<KvCopyPage>(&rmp_serde::to_vec_named(&page).unwrap());
         assert_eq!(decoded.is_ok(), is_decoded, "{count} changes");
     }
 }

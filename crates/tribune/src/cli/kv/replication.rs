@@ -37,7 +37,8 @@ pub(in crate::cli) enum KvReplicationCommand {
     Add(KvCopyArguments),
     /// Lists the copies with their lag, and the prefixes that other datacenters may copy.
     List(ListingArguments),
-    /// Stops copying a prefix. Its keys stay, and become writable in this datacenter.
+    /// Stops copying a prefix. Its keys stay and become writable in this datacenter, except that those which the
+    /// source would delete with their session are deleted.
     Remove(KvPrefixArguments),
 }
 
@@ -64,7 +65,8 @@ pub(in crate::cli) struct KvCopyArguments {
     /// The datacenter that writes the prefix.
     #[arg(long, value_name = "DATACENTER")]
     from: String,
-    /// Discards the keys that the prefix has in this datacenter, once the first copy is complete.
+    /// Discards the keys that the prefix has in this datacenter, once the first copy is complete. Also lets a copy
+    /// follow a source that was restored or rolled back.
     #[arg(long)]
     replace: bool,
     /// Size at which the copy is frozen, such as 512MiB. Defaults to the present limit, or to 256MiB for a new copy.
@@ -90,11 +92,20 @@ pub(super) fn run(command: &KvReplicationCommand) -> CommandResult {
         }
         KvReplicationCommand::Add(arguments) => add(arguments),
         KvReplicationCommand::List(arguments) => list(arguments),
-        KvReplicationCommand::Remove(KvPrefixArguments { prefix, scope }) => {
-            scope.connection.send("Error", async |client| client.remove_kv_copy(prefix, scope.datacenter()).await)?;
-            succeed_with(format!("Stopped copying {prefix}. Its keys stay, and are writable in this datacenter.\n"))
-        }
+        KvReplicationCommand::Remove(arguments) => remove(arguments),
     }
+}
+
+fn remove(KvPrefixArguments { prefix, scope }: &KvPrefixArguments) -> CommandResult {
+    let listed = scope.query("Error", kv_replication::list())?;
+    let copy = listed.copies.into_iter().find(|copy| copy.prefix == *prefix);
+    scope.connection.send("Error", async |client| client.remove_kv_copy(prefix, scope.datacenter()).await)?;
+    let kept = match copy.and_then(|copy| copy.session_keys) {
+        Some(1) => "Deleted 1 key that would have ended with its session. The others stay".to_owned(),
+        Some(count) => format!("Deleted {count} keys that would have ended with their session. The others stay"),
+        None => "Its keys stay".to_owned(),
+    };
+    succeed_with(format!("Stopped copying {prefix}. {kept}, and are writable in this datacenter.\n"))
 }
 
 fn add(arguments: &KvCopyArguments) -> CommandResult {
@@ -102,6 +113,7 @@ fn add(arguments: &KvCopyArguments) -> CommandResult {
     let options = KvCopyOptions { prefix, from, may_replace: arguments.replace, bytes_max: arguments.max_size };
     scope.connection.send("Error", async |client| client.add_kv_copy(options, scope.datacenter()).await)?;
 
+    let added_at = Instant::now();
     let mut reported_at = Instant::now();
     let mut running_at = Instant::now();
     let mut resized_at = Instant::now();
@@ -112,15 +124,15 @@ fn add(arguments: &KvCopyArguments) -> CommandResult {
         let copy = copy.context("The copy was added, but is no longer listed. See `tribune kv replication list`.")?;
         let size = format_size(copy.bytes);
         match &copy.failure {
-            // Only the leader knows the lag, and it has none until the first copy is complete.
-            None if copy.lag_seconds.is_some() => {
+            // Only the leader knows the lag. A larger one means that the keys may be from before this command.
+            None if copy.lag_seconds.is_some_and(|lag| lag <= added_at.elapsed().as_secs()) => {
                 return succeed_with(format!("{prefix} is a read-only copy of {from} ({size}), and follows it.\n"));
             }
             None => running_at = Instant::now(),
             Some(reason) if running_at.elapsed() >= FROZEN_WAIT_MAX => bail!(
                 "The copy was added, but is frozen: {}. {}\nThe servers keep trying, and {prefix} stays read-only \
                  until you run `tribune kv replication remove {prefix}`.",
-                reason.describe(),
+                copy.describe_failure().unwrap_or_default(),
                 reason.remedy(from, scope.datacenter().unwrap_or("this datacenter"), prefix)
             ),
             Some(_) => {}
@@ -146,7 +158,7 @@ fn list(ListingArguments { format, scope }: &ListingArguments) -> CommandResult 
     let mut tables = Vec::new();
     if !copies.is_empty() {
         let rows = copies.iter().map(|copy| {
-            let reason = copy.failure.as_ref().map(|reason| format!(": {}", reason.describe())).unwrap_or_default();
+            let reason = copy.describe_failure().map(|reason| format!(": {reason}")).unwrap_or_default();
             let state = copy.describe_state() + &reason;
             row([&copy.prefix, &copy.from, &format_size(copy.bytes), &format_size(copy.bytes_max), &state])
         });
