@@ -91,6 +91,12 @@ impl RaftDataDirectory {
             (disk.recover_log(tail::ENTRIES_MAX), found.join())
         });
 
+        let found = found.unwrap_or_else(|panic| resume_unwind(panic));
+        let snapshot_end = found.as_ref().ok().and_then(FoundSnapshot::last_log_id);
+        let tail = match (tail, snapshot_end) {
+            (Err(LogDatabaseError::Gap(gap)), Some(end)) if gap.end - 1 <= end.index => finish_purge(&disk, end),
+            (tail, _) => tail,
+        };
         let tail = tail.map_err(|error| database_error(error, &log, path))?;
         let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status.is_none();
         let identity = match identity {
@@ -100,7 +106,7 @@ impl RaftDataDirectory {
             Some(identity) => identity,
             None => create_identity(path, server, is_unused)?,
         };
-        let snapshot = found.unwrap_or_else(|panic| resume_unwind(panic))?.continue_at(tail.purged, path)?;
+        let snapshot = found?.continue_at(tail.purged, path)?;
         Ok(OpenedDataDirectory { directory: Self { path: path.to_owned(), identity }, disk, tail, snapshot })
     }
 
@@ -160,6 +166,10 @@ impl FoundSnapshot {
         Ok(Self { snapshot: None, damaged })
     }
 
+    fn last_log_id(&self) -> Option<LogId> {
+        self.snapshot.as_ref()?.meta.last_log_id
+    }
+
     /// Returns the snapshot, provided that it covers all log entries up to `purged`.
     fn continue_at(self, purged: Option<LogId>, directory: &Path) -> Result<Option<Snapshot>, ReplicaStartError> {
         match (self.snapshot.filter(|snapshot| snapshot.meta.last_log_id >= purged), self.damaged, purged) {
@@ -175,6 +185,14 @@ impl FoundSnapshot {
             }
         }
     }
+}
+
+/// Removes the entries that an intact snapshot covers, and with them a gap. Nothing is lost, because only the entries
+/// after the snapshot are needed. Version 0.1.0 left such a gap if it was killed just after it had installed a snapshot.
+fn finish_purge(disk: &LogDatabase, snapshot_end: LogId) -> Result<LogTail, LogDatabaseError> {
+    tracing::warn!(index = snapshot_end.index, "the log has a gap that the snapshot covers; purging the log up to it");
+    disk.purge_up_to(snapshot_end)?;
+    disk.recover_log(tail::ENTRIES_MAX)
 }
 
 fn missing_error(directory: &Path, name: &str, detail: &str) -> ReplicaStartError {
@@ -301,6 +319,7 @@ fn database_error(error: LogDatabaseError, log: &Path, directory: &Path) -> Repl
     let path = log.to_owned();
     match error {
         LogDatabaseError::Damaged(detail) => ReplicaStartError::Damaged { path, detail },
+        LogDatabaseError::Gap(_) => ReplicaStartError::Damaged { path, detail: error.to_string() },
         LogDatabaseError::DamagedJournal(detail) => {
             ReplicaStartError::DamagedJournal { path: directory.join(JOURNAL_FILE), detail }
         }
@@ -313,7 +332,47 @@ fn database_error(error: LogDatabaseError, log: &Path, directory: &Path) -> Repl
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use openraft::EntryPayload;
+    use tribune_core::State;
+
     use super::*;
+    use crate::types::{Entry, SnapshotMeta, log_id};
+
+    /// Creates a directory whose log has the entries 0 to 9 and 501 to 503, and whose snapshot ends at `snapshot`.
+    fn directory_with_gap(snapshot: u64) -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let opened = RaftDataDirectory::open(directory.path(), LogOptions::new("server")).unwrap();
+        let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
+        opened.disk.store_unchecked((0..10).chain(501..504).map(entry).collect());
+
+        let meta = SnapshotMeta { last_log_id: Some(log_id(1, snapshot)), ..SnapshotMeta::default() };
+        let snapshots = opened.directory.snapshots_path();
+        file::write_snapshot(&snapshots, &meta, State::default().records(), &AtomicBool::new(false)).unwrap();
+        directory
+    }
+
+    #[test]
+    fn a_gap_in_the_log_is_closed_if_the_snapshot_covers_it() {
+        for snapshot in [500, 502] {
+            let directory = directory_with_gap(snapshot);
+            // The second start reads what the first has repaired.
+            for _ in 0..2 {
+                let tail = RaftDataDirectory::open(directory.path(), LogOptions::new("server")).unwrap().tail;
+                let indexes: Vec<_> = tail.entries.iter().map(|entry| entry.log_id.index).collect();
+                assert_eq!((tail.purged, indexes), (Some(log_id(1, snapshot)), Vec::from_iter(snapshot + 1..504)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_gap_in_the_log_that_the_snapshot_does_not_cover_is_damage() {
+        let directory = directory_with_gap(499);
+        let error = RaftDataDirectory::open(directory.path(), LogOptions::new("server")).unwrap_err();
+        let ReplicaStartError::Damaged { path, detail } = error else { panic!("{error}") };
+        assert_eq!((path, detail.as_str()), (directory.path().join(LOG), "entry 10 of the log is missing"));
+    }
 
     #[test]
     fn identity_round_trips_and_detects_corruption() {

@@ -430,6 +430,26 @@ mod tests {
         assert_eq!(purge(500), (false, 500, 0), "purging past the end empties the log");
     }
 
+    /// A follower that is far behind installs a snapshot, and the leader's next entries arrive before the writer runs.
+    #[test]
+    fn a_purge_past_the_end_leaves_no_gap_if_it_shares_a_commit_with_an_append() {
+        let append = |indexes: std::ops::Range<u64>| {
+            let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
+            LogWriteJob::Append(indexes.map(entry).collect(), IOFlushed::noop())
+        };
+        // In the second case, another purge has joined the commit, and its target is among the new entries.
+        for up_to in [500, 505] {
+            let disk = LogDatabase::in_memory().unwrap();
+            disk.commit_jobs(&[append(0..100)], None, None, 1).unwrap();
+            let done = disk.commit_jobs(&[append(501..510)], None, Some(log_id(1, up_to)), 30).unwrap();
+
+            let held = disk.recover_log(usize::MAX).unwrap();
+            let indexes: Vec<_> = held.entries.iter().map(|entry| entry.log_id.index).collect();
+            assert_eq!((held.purged, done.purging), (Some(log_id(1, up_to)), None));
+            assert_eq!(indexes, Vec::from_iter(up_to + 1..510));
+        }
+    }
+
     #[tokio::test]
     async fn closed_log_rejects_reads_and_writes() {
         let mut log = filled().await;

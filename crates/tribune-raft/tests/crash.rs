@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -20,7 +21,7 @@ use tribune_core::{Command, Deregistration, DeregistrationTarget, NodeName, Spli
 
 use crate::blocking_pool::BlockingPool;
 use crate::log::{LogDatabase, LogDatabaseError, LogOptions, LogStore};
-use crate::types::{Entry, LogProposal, TypeConfig, Vote, log_id};
+use crate::types::{Entry, LogId, LogProposal, TypeConfig, Vote, log_id};
 
 const SECTOR: usize = 512;
 /// Disks tried for each sync, besides those where nothing, everything and the first half survived.
@@ -129,7 +130,7 @@ enum Operation {
     Append(Vec<Entry>),
     Vote(Vote),
     TruncateFrom(u64),
-    Purge(u64),
+    Purge(LogId),
 }
 
 impl Model {
@@ -142,8 +143,8 @@ impl Model {
             Operation::Vote(vote) => model.vote = Some(*vote),
             Operation::TruncateFrom(index) => model.entries.retain(|held, _| held < index),
             Operation::Purge(up_to) => {
-                model.entries.retain(|held, _| held > up_to);
-                model.purged = Some(*up_to);
+                model.entries.retain(|held, _| *held > up_to.index);
+                model.purged = Some(up_to.index);
             }
         }
         model
@@ -185,13 +186,22 @@ fn script(random: &mut SplitMix64) -> Vec<Vec<Operation>> {
             }
             8 => {
                 purged = next - 5;
-                burst.push(Operation::Purge(purged));
+                burst.push(Operation::Purge(log_id(term, purged)));
             }
             _ => {}
         }
         bursts.push(burst);
     }
     bursts
+}
+
+/// A follower with more entries than one commit purges installs a later snapshot, and appends at once.
+fn snapshot_script() -> Vec<Vec<Operation>> {
+    let append = |indexes: Range<u64>| {
+        let entry = |index| Entry { log_id: log_id(1, index), payload: openraft::EntryPayload::Blank };
+        Operation::Append(indexes.map(entry).collect())
+    };
+    vec![vec![append(0..1100)], vec![Operation::Purge(log_id(1, 5000)), append(5001..5004)], vec![append(5004..5005)]]
 }
 
 type Acknowledgement = OneshotReceiverOf<TypeConfig, Result<(), io::Error>>;
@@ -209,10 +219,7 @@ async fn perform(log: &mut LogStore, operation: Operation) -> Option<Acknowledge
             let before = log.try_get_log_entries(index - 1..index).await.unwrap();
             log.truncate_after(before.first().map(|entry| entry.log_id)).await.unwrap();
         }
-        Operation::Purge(up_to) => {
-            let entry = log.try_get_log_entries(up_to..=up_to).await.unwrap();
-            log.purge(entry[0].log_id).await.unwrap();
-        }
+        Operation::Purge(up_to) => log.purge(up_to).await.unwrap(),
     }
     None
 }
@@ -227,16 +234,16 @@ struct Recording {
 }
 
 /// Runs the script, without the syncs of the `forgotten` burst. Their numbers would depend on how the writer batches.
-async fn record(forgotten: Option<usize>) -> Recording {
+async fn record(script: Vec<Vec<Operation>>, writer: BlockingPool, forgotten: Option<usize>) -> Recording {
     let disk = Recorder::default();
     let journal = disk.journal();
-    let mut log = LogStore::open(disk.open_log(&journal).unwrap(), BlockingPool::Threads).unwrap();
+    let mut log = LogStore::open(disk.open_log(&journal).unwrap(), writer).unwrap();
     disk.moments.lock().clear();
 
     let made = [disk.content.lock().clone(), journal.content.lock().clone()];
     let mut models = vec![Model::default()];
     let mut durable = 0;
-    for (number, burst) in script(&mut SplitMix64(7)).into_iter().enumerate() {
+    for (number, burst) in script.into_iter().enumerate() {
         disk.is_forgetful.store(forgotten == Some(number), Ordering::SeqCst);
         let mut waiting = vec![];
         for operation in burst {
@@ -253,7 +260,7 @@ async fn record(forgotten: Option<usize>) -> Recording {
         disk.acknowledged.store(durable, Ordering::SeqCst);
     }
 
-    // The script ends with a purge, which the writer may not have reached before it is closed.
+    // A script can end with a purge, which the writer may not have reached before it is closed.
     log.close().await;
     let moments = disk.moments.lock().clone();
     Recording { made, moments, models }
@@ -352,13 +359,21 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_power_loss_at_any_point() {
-    let (tried, violations) = cut_everywhere(record(None).await);
+    let (tried, violations) = cut_everywhere(record(script(&mut SplitMix64(7)), BlockingPool::Threads, None).await);
     assert!(tried > 250, "only {tried} disks were tried");
     assert_eq!(violations.first(), None, "{} of {tried} disks are wrong", violations.len());
 }
 
 #[tokio::test]
+async fn a_purge_past_the_end_and_the_next_append_survive_power_loss_at_any_point() {
+    // The writer is a task on this thread, so each burst is one commit.
+    let (tried, violations) = cut_everywhere(record(snapshot_script(), BlockingPool::Inline, None).await);
+    assert!(tried > 25, "only {tried} disks were tried");
+    assert_eq!(violations.first(), None, "{} of {tried} disks are wrong", violations.len());
+}
+
+#[tokio::test]
 async fn missing_fsync_is_detected() {
-    let (_, violations) = cut_everywhere(record(Some(4)).await);
+    let (_, violations) = cut_everywhere(record(script(&mut SplitMix64(7)), BlockingPool::Threads, Some(4)).await);
     assert!(!violations.is_empty(), "a log that does not sync passed");
 }

@@ -17,7 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{
+    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
+    WriteTransaction,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -69,6 +72,8 @@ pub(crate) enum LogDatabaseError {
     Damaged(String),
     #[error("{0}")]
     DamagedJournal(String),
+    #[error("entry {} of the log is missing", .0.start)]
+    Gap(Range<u64>),
     #[error("{0}")]
     Version(String),
     #[error("the file holds no log")]
@@ -179,7 +184,7 @@ impl LogDatabase {
             let (index, bytes) = row?;
             verify_row(index.value(), bytes.value())?;
             if index.value() != end {
-                return Err(LogDatabaseError::Damaged(format!("entry {end} of the log is missing")));
+                return Err(LogDatabaseError::Gap(end..index.value()));
             }
             sizes.push(end, bytes.value().len());
             end += 1;
@@ -204,10 +209,22 @@ impl LogDatabase {
         self.commit_jobs(&jobs, Some(last), Some(last), u64::MAX).map(drop)
     }
 
+    /// Removes all entries up to `last` from the log of a server that is not running.
+    pub(crate) fn purge_up_to(&self, last: LogId) -> Result<(), LogDatabaseError> {
+        self.commit_jobs(&[], None, Some(last), u64::MAX).map(drop)
+    }
+
     /// Stores the vote of a server that is not running.
     pub(crate) fn store_vote(&self, vote: crate::types::Vote) -> Result<(), LogDatabaseError> {
         let jobs = [LogWriteJob::Vote(vote, tokio::sync::oneshot::channel().0), LogWriteJob::Close];
         self.commit_jobs(&jobs, None, None, u64::MAX).map(drop)
+    }
+
+    /// Stores entries whether or not they are contiguous.
+    #[cfg(test)]
+    pub(crate) fn store_unchecked(&self, entries: Vec<Entry>) {
+        let jobs = [LogWriteJob::Append(entries, openraft::storage::IOFlushed::noop()), LogWriteJob::Close];
+        self.commit_jobs(&jobs, None, None, u64::MAX).unwrap();
     }
 
     /// Compacts the file to free disk space. Takes as long as rewriting the whole log.
@@ -359,16 +376,21 @@ fn store_record_marks(write: &WriteTransaction, record: &JournalRecord) -> Resul
     record.vote.map_or(Ok(()), |vote| store_mark(write, VOTE, &vote))
 }
 
-/// Removes at most `purged_max` of the oldest entries up to `up_to`, and returns `up_to` if some remain. A log that
-/// ends by `up_to` is removed entirely, because the next entry would not be contiguous with the remainder.
+/// Removes at most `purged_max` of the oldest entries up to `up_to`, and returns `up_to` if some remain.
+///
+/// A purge past the end of the log is done at once, because the remainder would not be contiguous with the next entry.
+/// That entry may already be in the table, if its append is part of the same commit.
 fn purge_entries(write: &WriteTransaction, up_to: LogId, purged_max: u64) -> Result<Option<LogId>, LogDatabaseError> {
     let mut entries = write.open_table(ENTRIES)?;
     let first = entries.first()?.map_or(0, |(index, _)| index.value());
-    let goes_on = entries.last()?.is_some_and(|(index, _)| index.value() > up_to.index);
+    let last = entries.last()?.map_or(0, |(index, _)| index.value());
+    let is_contiguous = entries.len()? == last - first + 1;
     let end = first.saturating_add(purged_max - 1);
-    let removed = match entries.get(end)?.filter(|_| goes_on && end < up_to.index) {
-        Some(bytes) => decode_row(end, bytes.value())?.log_id,
-        None => up_to,
+    let removed = match entries.get(end)? {
+        Some(bytes) if is_contiguous && end < up_to.index && up_to.index < last => {
+            decode_row(end, bytes.value())?.log_id
+        }
+        _ => up_to,
     };
     entries.retain_in(..=removed.index, |_, _| false)?;
     store_mark(write, PURGED, &LogIdRecord::from(&removed))?;
