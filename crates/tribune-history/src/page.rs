@@ -51,7 +51,7 @@ pub struct HistoryPage {
     pub cursor: HistoryCursor,
     /// For a newest-first page, the position from which to read older changes, if there may be any.
     pub older: Option<HistoryCursor>,
-    /// For a newest-first page, a time before which changes may have been removed by the retention limits.
+    /// For a newest-first page, the time up to which changes may have expired or been lost with their file.
     pub retained_since: Option<Timestamp>,
     /// Whether the page reaches the current end of the history.
     pub is_latest: bool,
@@ -153,8 +153,7 @@ impl Timeline {
             };
         }
 
-        let trimmed = self.closed.front().filter(|oldest| oldest.summary.start > HistoryCursor::default());
-        let retained_since = trimmed.map(|oldest| oldest.summary.last_time);
+        let retained_since = self.retained_since;
         Ok(HistoryPage { changes: page.changes, cursor: self.end, older, retained_since, is_latest: true })
     }
 }

@@ -112,6 +112,7 @@ impl Recorder {
             // A file that was lost or truncated by a power failure leaves a gap.
             if segment.summary.start != self.timeline.end {
                 self.timeline.floor = segment.summary.start;
+                self.note_dropped(segment.first_time()?);
             }
             self.timeline.floor = self.timeline.floor.max(segment.summary.last_gap.unwrap_or_default());
             self.timeline.end = segment.summary.end;
@@ -350,6 +351,7 @@ impl Recorder {
             (None, Some(_)) => {
                 // Nothing could be written, and the records cannot all stay in memory.
                 self.timeline.floor = self.timeline.end;
+                self.note_dropped(summary.last_time);
                 return;
             }
         };
@@ -400,10 +402,16 @@ impl Recorder {
             self.write_status_times();
         }
         self.timeline.floor = self.timeline.floor.max(oldest.summary.end);
+        self.note_dropped(oldest.summary.last_time);
         // Publish first, so that new readers do not open the deleted file.
         self.published.store(Arc::new(self.timeline.clone()));
         oldest.delete();
         Some(oldest)
+    }
+
+    /// Notes that changes up to this time may be missing.
+    fn note_dropped(&mut self, time: Timestamp) {
+        self.timeline.retained_since = self.timeline.retained_since.max(Some(time));
     }
 
     fn publish(&self) {

@@ -148,6 +148,16 @@ impl ClosedSegment {
         }
     }
 
+    /// Returns the time of its first change. Blocks while a file is read.
+    pub(crate) fn first_time(&self) -> io::Result<Timestamp> {
+        for record in &self.records()? {
+            if let HistoryRecord::Changes(entry) = &**record {
+                return Ok(entry.time);
+            }
+        }
+        Ok(self.summary.last_time)
+    }
+
     /// Removes its files.
     pub(crate) fn delete(&self) {
         if let SegmentContent::File(path) = &self.content {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tribune_core::Timestamp;
+
 use crate::cursor::HistoryCursor;
 use crate::segment::{ClosedSegment, SegmentRecords};
 use crate::status_times::StatusTimes;
@@ -17,6 +19,8 @@ pub(crate) struct Timeline {
     pub(crate) end: HistoryCursor,
     /// The oldest position from which the history is complete.
     pub(crate) floor: HistoryCursor,
+    /// The time after which no change has been dropped, if any has. Gaps do not count, because they have records.
+    pub(crate) retained_since: Option<Timestamp>,
     pub(crate) status_times: StatusTimes,
 }
 

@@ -281,15 +281,22 @@ fn retention_enforces_size_and_age_limits() {
     let mut backwards = server.all_before(&everything());
     backwards.reverse();
     assert_same(&backwards, &all);
-    let retained_since = server.history.read_before(None, &everything(), 1).unwrap().retained_since.unwrap();
-    assert!(all[0].time <= retained_since && retained_since < all.last().unwrap().time);
+    // Batches are ten milliseconds apart, and the first that is retained may be incomplete.
+    let check_retained_since = |server: &Server| {
+        let since = server.history.read_before(None, &everything(), 1).unwrap().retained_since.unwrap();
+        let first = server.all_after(None, &everything())[0].time;
+        assert!((first.0 - 10..=first.0).contains(&since.0), "{since:?} is not just before {first:?}");
+    };
+    check_retained_since(&server);
 
     let much_later = Timestamp(10 * HOUR);
     server.history.record(AppliedChanges { through: Index(3001), time: much_later, entries: Vec::new() });
     server.wait_for(3001);
     assert_eq!(segment_files(directory.path()).len(), 1);
+    check_retained_since(&server);
     let server = server.restart();
     assert!(server.all_after(None, &everything()).len() < all.len());
+    check_retained_since(&server);
 }
 
 #[test]

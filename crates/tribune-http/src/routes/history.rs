@@ -13,7 +13,7 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, sleep_until};
 use tribune_api::history::{HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, StatusSinceBody};
-use tribune_api::timestamp::format_rfc3339;
+use tribune_api::timestamp::format_rfc3339_millis;
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
 use tribune_core::{
@@ -206,7 +206,7 @@ fn respond_page(
     let body = HistoryBody {
         cursor: page.cursor.to_string(),
         older: page.older.map(|older| older.to_string()),
-        retained_since: page.retained_since.map(format_rfc3339),
+        retained_since: page.retained_since.map(format_rfc3339_millis),
         changes: page.changes.iter().map(|past| to_body(past, caller, state)).collect(),
     };
     Ok(JsonBody::from(json::to_vec(&body, layout)?).into_response())
