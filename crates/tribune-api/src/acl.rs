@@ -43,7 +43,7 @@ pub use explain::{ExplainRequest, RightsChangeJson};
 pub use jwt::{InvalidClaims, JwtConfig};
 pub use login::LoginBody;
 pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD};
-pub use policy::{PolicyBody, PolicyJson, PolicyListEntryJson, refuse_policy_delete};
+pub use policy::{POLICY_RULES_BYTES_MAX, PolicyBody, PolicyJson, PolicyListEntryJson, refuse_policy_delete};
 pub use refusals::{RefusalBody, RefusalsBody};
 pub use role::{RoleBody, RoleJson};
 pub use rules::{InvalidRules, lint_rules, parse_rules};

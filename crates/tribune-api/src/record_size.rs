@@ -12,10 +12,10 @@ pub const RECORD_BYTES_MAX: usize = 128 << 10;
 /// Fixed overhead counted per string, list and key, which also limits the number of empty ones.
 const TEXT_BYTES: usize = 24;
 
-/// Fields with their own limits, as (parent key, key): KV values (`limits.kv_max_value_size`) and check output, which
-/// is truncated.
-const LIMITED_ELSEWHERE: [(&str, &str); 4] =
-    [("KV", "Value"), ("", "Output"), ("Check", "Output"), ("Checks", "Output")];
+/// Fields with their own limits, as (parent key, key): KV values (`limits.kv_max_value_size`), the rules of a policy,
+/// and check output, which is truncated.
+const LIMITED_ELSEWHERE: [(&str, &str); 5] =
+    [("KV", "Value"), ("", "Rules"), ("", "Output"), ("Check", "Output"), ("Checks", "Output")];
 
 /// Maximum memory for the objects, lists and values of a parsed body, without their text: a fixed part, which fits a
 /// transaction of short operations, and a multiple of the body's length, which fits any record with real content.

@@ -122,6 +122,8 @@ pub enum RateClass {
 pub enum BodyClass {
     /// The fixed limit for JSON documents.
     Standard,
+    /// The fixed limit for a policy, whose rules may be as long as another whole document.
+    Policy,
     /// `limits.kv_max_value_size` of the agent at which the request entered.
     KvValue,
     /// `limits.txn_max_req_len` of that agent.

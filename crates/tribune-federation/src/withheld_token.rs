@@ -54,8 +54,8 @@ impl WithheldToken {
         let text = serde_json::to_string(self).map_err(|_| invalid_header())?.replace('\u{7f}', "\\u007f");
         if text.len() > WITHHELD_BYTES_MAX {
             return Err(ForwardError::Denied(format!(
-                "Permission denied: the token's node and service rules exceed the {WITHHELD_BYTES_MAX} bytes that are \
-                 sent to another datacenter; read one service by name or use prefix rules"
+                "Permission denied: the token's identities and links exceed the {WITHHELD_BYTES_MAX} bytes that are \
+                 sent to another datacenter; give it a role or a policy instead"
             )));
         }
         HeaderValue::from_bytes(text.as_bytes()).map_err(|_| invalid_header())

@@ -13,6 +13,9 @@ use crate::error::ApiError;
 /// Maximum length of a policy name.
 const POLICY_NAME_CHARS_MAX: usize = 128;
 
+/// Maximum size of a policy's rules, in bytes: about 25,000 rules.
+pub const POLICY_RULES_BYTES_MAX: usize = 1 << 20;
+
 /// Name prefix reserved for built-in policies.
 const BUILTIN_PREFIX: &str = "builtin/";
 
@@ -66,9 +69,9 @@ pub(super) struct ExpandedPolicyJson {
 }
 
 impl PolicyBody {
-    /// Decodes a request body.
+    /// Decodes a request body. Fails with status 413 if the rules exceed [`POLICY_RULES_BYTES_MAX`].
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
-        decode_acl_body("Policy", body, |fields| {
+        let policy = decode_acl_body("Policy", body, |fields| {
             Ok(Self {
                 id: fields.take_text(&["ID"])?,
                 name: fields.take_text(&["Name"])?,
@@ -76,7 +79,16 @@ impl PolicyBody {
                 rules: fields.take_text(&["Rules"])?,
                 datacenters: fields.take_texts(&["Datacenters"])?,
             })
-        })
+        })?;
+        let bytes = policy.rules.len();
+        if bytes > POLICY_RULES_BYTES_MAX {
+            let text = format!(
+                "Policy rules are too large ({bytes} > {POLICY_RULES_BYTES_MAX} bytes): use prefix rules, or split \
+                 them into several policies"
+            );
+            return Err(ApiError::new(413, text));
+        }
+        Ok(policy)
     }
 
     /// Rejects a new policy that specifies an ID.

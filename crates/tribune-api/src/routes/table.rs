@@ -5,7 +5,7 @@ use tribune_core::acl::Access::{Read, Write};
 use tribune_core::acl::Resource::{Acl, Agent, Key, Keyring, Mesh, Node, Operator, Peering, Query, Service, Session};
 
 use super::ApiRoute;
-use super::BodyClass::{Archive, KvValue, Standard, Transaction};
+use super::BodyClass::{Archive, KvValue, Policy, Standard, Transaction};
 use super::RateClass::{Exempt, Limited};
 use super::ResponseFilter::{ByResource, ConfigKind, Discovery, KeyPrefix, Unfiltered};
 use super::ResponseReuse::{Cached, Never, Shared};
@@ -225,9 +225,9 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/acl/token"                             ACL     [ACL_WRITE];
     "/v1/acl/token/{*id}"                       ACL     [ACL_WRITE, GET => ACL_READ];
     "/v1/acl/policies"                          ACL     [ACL_READ];
-    "/v1/acl/policy"                            ACL     [ACL_WRITE];
+    "/v1/acl/policy"                            ACL     [ACL_WRITE] body: Policy;
     "/v1/acl/policy/name/{*name}"               ACL     [ACL_READ];
-    "/v1/acl/policy/{*id}"                      ACL     [ACL_WRITE, GET => ACL_READ];
+    "/v1/acl/policy/{*id}"                      ACL     [ACL_WRITE, GET => ACL_READ] body: Policy;
     "/v1/acl/roles"                             ACL     [ACL_READ];
     "/v1/acl/role"                              ACL     [ACL_WRITE];
     "/v1/acl/role/name/{*name}"                 ACL     [ACL_READ];

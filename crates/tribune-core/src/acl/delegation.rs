@@ -2,6 +2,7 @@
 //! reading nodes and services, whatever the sender puts in them. The gateway decides whose rules are accepted.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,9 @@ pub struct DelegatedRules {
     /// `None` if nothing in the primary can change the rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) basis: Option<DelegationBasis>,
+    /// Replaces rules that are too many to send. The destination derives them from `basis`, and compares their digest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) digest: Option<u64>,
 }
 
 /// What rules were derived from, so that a datacenter with newer ACLs can derive them again.
@@ -42,14 +46,14 @@ pub(crate) enum DelegatedToken {
 }
 
 /// The rules for one datacenter.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct CatalogRules {
     nodes: ReadableNames,
     services: ReadableNames,
 }
 
 /// The rules for one resource, grouped so that each costs little more than its name.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 struct ReadableNames {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -76,7 +80,13 @@ impl DelegatedRules {
         if let Some(rules) = self.rules_in(datacenter) {
             named.insert(datacenter.as_str().to_ascii_lowercase().into(), rules.clone());
         }
-        Self { named, others: None, basis: self.basis.clone() }
+        Self { named, others: None, basis: self.basis.clone(), digest: None }
+    }
+
+    /// Replaces the rules with a digest of those for one datacenter. Returns `None` if it could not derive them.
+    pub fn by_reference(&self, datacenter: &DatacenterName) -> Option<Self> {
+        let digest = self.rules_in(datacenter)?.digest();
+        Some(Self { basis: Some(self.basis.clone()?), digest: Some(digest), ..Self::default() })
     }
 
     /// Returns the caller's authority in a datacenter, or `None` if these rules do not cover it.
@@ -122,6 +132,13 @@ impl CatalogRules {
             nodes: ReadableNames::of(&merged, Resource::Node),
             services: ReadableNames::of(&merged, Resource::Service),
         }
+    }
+
+    /// Returns a hash of the rules. If another build computes another one, the newer ACLs decide, as for other rules.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.hash(&mut hasher);
+        hasher.finish()
     }
 }
 

@@ -206,7 +206,7 @@ impl TokenRevision {
     }
 }
 
-/// Encodes `withheld` with `rules`, or only those for `to` if all are too large.
+/// Encodes `withheld` with `rules`, or only those for `to` if all are too large, or else a reference to those.
 fn with_rules(
     mut withheld: WithheldToken,
     rules: DelegatedRules,
@@ -218,6 +218,16 @@ fn with_rules(
     }
     // Only a failover needs the rules for other datacenters. Without them, it reports those as unreachable.
     withheld.rules = withheld.rules.map(|rules| Arc::new(rules.only_for(to)));
+    let too_large = match withheld.to_header() {
+        Ok(header) => return Ok(header),
+        Err(error) => error,
+    };
+
+    let Some(reference) = withheld.rules.as_ref().and_then(|rules| rules.by_reference(to)) else {
+        return Err(too_large);
+    };
+    debug!(dc = %to, "sending a reference to the token's rules because they are too many");
+    withheld.rules = Some(Arc::new(reference));
     withheld.to_header()
 }
 

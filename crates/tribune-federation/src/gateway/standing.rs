@@ -233,7 +233,7 @@ impl Gateway {
                 rules.authority_in(&scope).map(Some).ok_or_else(|| denial("it has sent no rules for this datacenter"))
             }
             AclLagEffect::Changed(revised) => {
-                debug!(from = %origin, "replacing a token's rules because the caller's ACLs are behind");
+                debug!(from = %origin, "deriving a token's rules because the caller's are outdated or were not sent");
                 Ok(Some(Authority::Token(revised)))
             }
             AclLagEffect::Revoked => Err(ForwardError::UnknownToken(AuthorizeError::UnknownToken.to_string())),

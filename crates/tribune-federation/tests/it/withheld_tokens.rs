@@ -60,6 +60,10 @@ async fn api(store: Arc<FakeStore>, request: Request) -> Response {
         denied.accessor = None;
         return (StatusCode::CONFLICT, denied.to_string()).into_response();
     }
+    if uri.path() == "/v1/catalog/services" {
+        let visible = ["db", "web"].into_iter().filter(|name| caller.allows(Resource::Service, name, Access::Read));
+        return format!("{:?}", Vec::from_iter(visible)).into_response();
+    }
     let Some(name) = uri.path().strip_prefix("/v1/health/service/") else { return "[]".into_response() };
     let topic = Topic::Service(FoldedName::new(name));
     let topics = WatchedTopics::new(topic.clone());
@@ -282,18 +286,45 @@ async fn a_client_cannot_send_rules_of_its_own() {
     assert_eq!(read(site.forwarder.handle(&dc("dc1"), request).await).await.2, "0");
 }
 
+/// Returns rules for all nodes and for 3,000 services, which do not fit in a request, followed by one for `service`.
+fn thousands_of_rules(service: &str) -> Vec<Rule> {
+    let mut rules = vec![Rule::for_all(Resource::Node, AccessLevel::Read)];
+    for number in 0..3000 {
+        rules.push(Rule::exact(Resource::Service, format!("service-{number}"), AccessLevel::Read));
+    }
+    rules.push(Rule::exact(Resource::Service, service, AccessLevel::Read));
+    rules
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_token_with_thousands_of_rules_reads_services_by_name() {
     let site = ReadingSite::new();
-    let mut rules = vec![
-        Rule::for_all(Resource::Node, AccessLevel::Read),
-        Rule::exact(Resource::Service, "web", AccessLevel::Read),
-    ];
-    rules
-        .extend((0..3000).map(|number| Rule::exact(Resource::Service, format!("service-{number}"), AccessLevel::Read)));
-    set_rules(&site.home, 1, rules);
+    set_rules(&site.home, 1, thousands_of_rules("web"));
     assert_eq!(site.fetch(WEB, "local").await.1, "1");
-    site.assert_denied("/v1/catalog/services", "local", "prefix rules").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_destination_derives_rules_that_are_too_many_to_send() {
+    let list = async |site: &ReadingSite| {
+        let (status, body, _) = site.fetch("/v1/catalog/services", "local").await;
+        (status, body)
+    };
+    let with_replicated_policy = |site: ReadingSite| {
+        put_reader(&site.source, 1, "local", &[], true);
+        set_rules(&site.home, 1, thousands_of_rules("web"));
+        set_rules(&site.source, 1, thousands_of_rules("web"));
+        site
+    };
+
+    let behind = with_replicated_policy(ReadingSite::lagging());
+    assert_eq!(list(&behind).await, (200, r#"["web"]"#.to_owned()));
+    set_rules(&behind.source, 1, thousands_of_rules("db"));
+    assert_eq!(list(&behind).await, (200, r#"["db"]"#.to_owned()), "the destination's ACLs are the newer ones");
+
+    let ahead = with_replicated_policy(ReadingSite::new());
+    assert_eq!(list(&ahead).await, (200, r#"["web"]"#.to_owned()), "it lacks only unrelated changes");
+    set_rules(&ahead.home, 1, thousands_of_rules("db"));
+    assert_eq!(list(&ahead).await.0, 503, "it has missed a revocation");
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{DefaultBodyLimit, Request};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use tribune_api::acl::POLICY_RULES_BYTES_MAX;
 use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::routes::BodyClass;
 use tribune_api::{ApiError, ApiRoute, EntrySettings};
@@ -24,13 +25,17 @@ const TOO_LARGE: u16 = 413;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimit {
     bytes_max: usize,
-    /// The configuration key that sets the maximum size.
+    /// The configuration key or the rule that sets the maximum size.
     setting: Option<&'static str>,
 }
 
 impl BodyLimit {
     /// The limit for routes without their own.
     const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, setting: None };
+
+    /// The limit for policies. Escaping quotes and line breaks at most doubles the rules, and other fields come on top.
+    const POLICY: Self =
+        Self { bytes_max: 3 * POLICY_RULES_BYTES_MAX, setting: Some("the limit of 1 MiB for the rules of a policy") };
 
     /// Returns the limit for a request to `route` that entered at an agent with these settings.
     pub(crate) fn of(route: &ApiRoute, settings: &EntrySettings) -> Self {
@@ -39,6 +44,7 @@ impl BodyLimit {
             BodyClass::Archive => Self::STANDARD,
             BodyClass::Transaction => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
             BodyClass::KvValue => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
+            BodyClass::Policy => Self::POLICY,
             BodyClass::Standard => Self::STANDARD,
         }
     }

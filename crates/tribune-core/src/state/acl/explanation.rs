@@ -127,6 +127,11 @@ fn remedy(permission: &Permission, decided: Option<&Rule>, is_allowed: bool) -> 
 /// Compares access for every name that the old or new rules mention.
 fn compare_rights<'a>(token: &'a AclToken, rules: &[&Rule], before: &Rights, after: &Rights) -> RightsChange<'a> {
     let mut change = RightsChange { token, gained: Vec::new(), lost: Vec::new() };
+    // Most tokens do not have the policy, and it can have tens of thousands of rules.
+    if before == after {
+        return change;
+    }
+
     for rule in rules {
         let mut probe = rule.name.to_string();
         if rule.is_prefix {

@@ -158,7 +158,7 @@ impl AclLag {
 impl AclTable {
     /// Returns what the ACL changes that the sender of `rules` lacks mean for a read in `scope`, of one `service` or of
     /// any. `stamp` is that of this table, and `lag` what it lacks itself, if the data is a third datacenter's. Takes
-    /// constant time if the sender lacks nothing, and otherwise resolves the token once.
+    /// constant time if the sender lacks nothing and has sent the rules, and otherwise resolves the token once.
     pub fn revise(
         &self,
         rules: &Arc<DelegatedRules>,
@@ -168,9 +168,10 @@ impl AclTable {
         lag: Option<&AclLag>,
     ) -> AclLagEffect {
         let newest = lag.map_or(stamp, AclLag::stamp);
-        let Some(basis) = rules.basis.as_ref().filter(|basis| !basis.stamp.covers(newest)) else {
+        let Some(basis) = &rules.basis else { return AclLagEffect::Unaffected };
+        if rules.digest.is_none() && basis.stamp.covers(newest) {
             return AclLagEffect::Unaffected;
-        };
+        }
         let none = ChangedAclObjects::new();
         let Some(changes) = lag.map_or(Some(&none), |lag| lag.changes.as_ref()) else { return AclLagEffect::Unknown };
         let revised = self.delegated_token(&basis.token, changes).map(|token| {
@@ -180,7 +181,10 @@ impl AclTable {
         });
         match revised {
             Some(revised) if rules.rules_in(&scope.datacenter) == Some(&revised) => AclLagEffect::Unaffected,
-            // Each side has changes that the other lacks, so either may have missed a revocation.
+            Some(revised) if rules.digest == Some(revised.digest()) => {
+                AclLagEffect::Changed(rules.authority_with(&revised, scope.default))
+            }
+            // The sender has changes that this table lacks, so the derived rules may miss a revocation.
             _ if !newest.covers(&basis.stamp) => AclLagEffect::Unknown,
             Some(revised) => AclLagEffect::Changed(rules.authority_with(&revised, scope.default)),
             None => AclLagEffect::Revoked,

@@ -99,7 +99,8 @@ impl AclTable {
                 named.insert(datacenter, rules);
             }
         }
-        DelegatedRules { named, others: Some(others), basis: stamp.and_then(|stamp| delegation_basis(token, stamp)) }
+        let basis = stamp.and_then(|stamp| delegation_basis(token, stamp));
+        DelegatedRules { named, others: Some(others), basis, digest: None }
     }
 
     /// Returns the datacenters to which some grant of a token is limited, in lowercase.
