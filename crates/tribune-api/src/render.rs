@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use serde::ser::{SerializeMap, SerializeStruct};
 use serde::{Serialize, Serializer};
-use tribune_core::check::is_external_node;
-use tribune_core::check::is_maintenance_check;
+use tribune_core::check::{is_external_node, is_maintenance_check, truncate_output};
 use tribune_core::state::{CheckView, InstanceView, NodeView, ServiceView};
 use tribune_core::{
     Check, CheckDefinition, HealthStatus, Node, SecretUrl, ServiceAddress, ServiceInstance, SmallMap, Versioned,
@@ -227,6 +226,25 @@ impl<'a> From<CheckView<'a>> for CheckJson<'a> {
 impl Serialize for CheckJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.serialize_with_tags(serializer, self.service.map_or(&[][..], |service| &service.tags))
+    }
+}
+
+/// A check with only the start of its output, for summaries of many checks.
+#[derive(Debug, Clone, Copy)]
+pub struct BriefCheckJson<'a>(pub CheckJson<'a>);
+
+impl BriefCheckJson<'_> {
+    /// Maximum bytes of output: enough for the target of a probe and the cause of its failure.
+    const OUTPUT_BYTES_MAX: usize = 512;
+}
+
+impl Serialize for BriefCheckJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // Secrets are removed first, because one that is cut in two would not be recognized.
+        let mut check = self.0.visible_check().into_owned();
+        let output = truncate_output(check.output.trim_start(), Self::OUTPUT_BYTES_MAX).into();
+        check.output = output;
+        CheckJson { check: &check, ..self.0 }.serialize(serializer)
     }
 }
 

@@ -50,13 +50,14 @@ pub struct Config {
     pub datacenter: Option<String>,
     /// Maximum number of responses cached as a fallback for when no agent is reachable. 0 disables the cache.
     pub fallback_responses_max: usize,
-    /// Maximum response size in bytes. Larger responses are rejected.
+    /// Maximum response size in bytes. Larger responses are rejected. Set it to bound this program's memory.
     pub response_bytes_max: usize,
 }
 
 impl Config {
-    /// Default response size limit. 100,000 instances of one service take about 60 MB.
-    pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
+    /// Default response size limit: none. The servers limit the size of their state, and whatever they have accepted
+    /// must be readable.
+    pub const RESPONSE_BYTES_MAX: usize = usize::MAX;
     /// Default capacity of the fallback cache, chosen to exceed the number of services that one application calls.
     pub const FALLBACK_RESPONSES_MAX: usize = 256;
 }

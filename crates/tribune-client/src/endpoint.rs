@@ -181,7 +181,7 @@ impl AgentEndpoint {
         if !whole {
             return Err(AttemptError::Final(Error::Malformed {
                 address: self.address.clone(),
-                reason: format!("body is larger than {limit} bytes; narrow the query with a filter or raise the limit"),
+                reason: format!("body is larger than {limit} bytes; narrow the query, or raise `response_bytes_max`"),
             }));
         }
         Ok(RawResponse { address: self.address.clone(), headers, body })

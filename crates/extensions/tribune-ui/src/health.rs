@@ -202,9 +202,10 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// Returns the warning and critical checks of a datacenter, critical ones first.
+/// Returns the warning and critical checks of a datacenter, critical ones first, with the start of their outputs.
 pub(crate) async fn failing_checks(api: &ApiSession) -> Vec<HealthCheck> {
-    let state = |status| api.get_or_default::<Vec<HealthCheck>>(ApiTarget::new("/v1/health/state").segment(status));
+    let path = |status| ApiTarget::new("/v1/health/state").segment(status).parameter("brief", "");
+    let state = |status| api.get_or_default::<Vec<HealthCheck>>(path(status));
     let (mut critical, warning) = tokio::join!(state("critical"), state("warning"));
     critical.extend(warning);
     critical

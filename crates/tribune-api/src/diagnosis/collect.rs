@@ -101,6 +101,16 @@ impl StatusQuery {
         Self { path, subject, is_stale: true, filter: Some(filter) }
     }
 
+    /// Returns whether it lists checks. It then has the flag `brief`, because only the start of an output is shown.
+    pub fn is_brief(self) -> bool {
+        matches!(self, CRITICAL | KEPT | LIVENESS)
+    }
+
+    /// Returns whether the time for its response grows with the catalog.
+    pub fn reads_catalog(self) -> bool {
+        matches!(self, CRITICAL | KEPT | LIVENESS | SERVICES | SINCE | NODES)
+    }
+
     /// Returns the value of the `filter` parameter, if it has one.
     pub fn filter(self) -> Option<String> {
         self.filter.map(|(field, value)| format!("{field} == {value:?}"))

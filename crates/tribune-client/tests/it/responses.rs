@@ -1,5 +1,7 @@
 //! Response decoding, including malformed and oversized responses.
 
+use std::time::Duration;
+
 use tribune_client::{Client, Config, Error, SecretString, catalog, health};
 
 use crate::fake_agent::{FakeAgent, Reply, config};
@@ -36,6 +38,14 @@ async fn oversized_response_is_rejected_while_streaming() {
     let config = Config { response_bytes_max: 50_000, ..config(&[&server.address]) };
     let error = Client::new(config).unwrap().query(&catalog::datacenters()).await.unwrap_err();
     assert!(error.to_string().contains("larger than 50000 bytes"), "{error}");
+}
+
+#[tokio::test]
+async fn a_response_has_no_size_limit_by_default() {
+    let server = FakeAgent::start(|_, _| Reply::Json(5, format!("[\"{}\"]", "x".repeat(129 << 20)))).await;
+    let config = Config { request_timeout: Duration::from_secs(60), ..config(&[&server.address]) };
+    let names = Client::new(config).unwrap().query(&catalog::datacenters()).await.unwrap().value;
+    assert_eq!(names[0].len(), 129 << 20);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use tribune_api::json;
-use tribune_api::render::{CheckJson, HealthEntryJson};
+use tribune_api::render::{BriefCheckJson, CheckJson, HealthEntryJson};
 use tribune_core::state::CheckView;
 use tribune_core::{FoldedName, Topic};
 
@@ -94,7 +94,11 @@ async fn list_node_checks(name: PathTail, read: DatacenterRead) -> Result<Respon
 async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result<Response, Error> {
     let status = status.require("Missing check state")?.to_owned();
     let selection = ListSelection::new(&read).with_near(&read);
-    let query = selection.to_query("/v1/health/state/", &status, Topic::Checks);
+    let is_brief = read.query.has_flag("brief");
+    let mut query = selection.to_query("/v1/health/state/", &status, Topic::Checks);
+    if is_brief {
+        query.add_parameter("brief", "");
+    }
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
         let is_selected = |check: &CheckView<'_>| {
@@ -103,7 +107,11 @@ async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result
         };
         let checks =
             selection.sort_nearest_first(view, view.checks().filter(is_selected), |it| it.node.value.name.folded());
-        json::list_to_vec(checks.into_iter().map(CheckJson::from), layout)
+        let checks = checks.into_iter().map(CheckJson::from);
+        if is_brief {
+            return json::list_to_vec(checks.map(BriefCheckJson), layout);
+        }
+        json::list_to_vec(checks, layout)
     })
     .await
 }

@@ -1,6 +1,9 @@
 //! `tribune kv import`: writes keys that `tribune kv export` printed.
 
 use std::cmp::Reverse;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{anyhow, bail, ensure};
@@ -13,7 +16,7 @@ use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::flag::read_text_up_to;
 use crate::cli::output::{CommandResult, print, request_failed};
 
-/// Maximum size of an import, which is checked in memory as a whole. A larger store is exported by prefix.
+/// Maximum size of an import that may be an endless stream or the wrong file. It is checked in memory as a whole.
 const IMPORT_BYTES_MAX: u64 = 250 << 20;
 
 /// Imports keys from JSON in the format of `kv export`. Writes nothing if an entry is invalid.
@@ -33,7 +36,7 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
     let json = match arguments.data.as_slice() {
         [] => bail!("Error! Missing DATA argument"),
         [one] if one.is_empty() => bail!("Error! Empty DATA argument"),
-        [one] => read_text_up_to("Error!", one, IMPORT_BYTES_MAX)?,
+        [one] => read_text_up_to("Error!", one, input_bytes_max(one))?,
         several => bail!("Error! Too many arguments (expected 1, got {})", several.len()),
     };
     let mut entries = parse_import(&json).map_err(|error| anyhow!("Cannot unmarshal data: {error}"))?;
@@ -57,6 +60,22 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Returns the size limit for an argument. A file that begins like an export has none, because an export is as large
+/// as the keys that the servers have accepted.
+fn input_bytes_max(argument: &str) -> u64 {
+    if let Some(path) = argument.strip_prefix('@')
+        && Path::new(path).is_file()
+        && let Ok(mut file) = File::open(path)
+        && let Ok(metadata) = file.metadata()
+    {
+        let mut first = [0];
+        if file.read_exact(&mut first).is_ok() && first == *b"[" {
+            return metadata.len().max(IMPORT_BYTES_MAX);
+        }
+    }
+    IMPORT_BYTES_MAX
 }
 
 /// Fails for a key that the path of a request cannot carry.

@@ -18,10 +18,15 @@ use crate::cli::output::{error_text, request_failed};
 /// Timeout for one request. Anything slower is effectively down for its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Timeout for a list of the catalog, from servers that have just responded. A million failing checks take a while.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// An agent, and the datacenter to ask it about if that is not its own.
 struct AgentSource<'a> {
     client: &'a Client,
     remote: Option<&'a str>,
+    /// Whether the datacenter has named its leader. A slow list is then a long one, and no sign of an outage.
+    has_leader: bool,
 }
 
 /// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not respond.
@@ -62,17 +67,22 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
         agent: remote.is_none().then_some(own),
         ..StatusResponses::default()
     };
-    let responses = Box::pin(known.collect(&AgentSource { client, remote })).await;
+    let source = AgentSource { client, remote, has_leader: known.has_leader };
+    let responses = Box::pin(known.collect(&source)).await;
     Ok(ClusterStatus { takeover: takeover.filter(|_| remote.is_none()), ..responses.into() })
 }
 
 impl StatusSource for AgentSource<'_> {
     async fn fetch(&self, queries: &[StatusQuery]) -> Vec<Result<Box<RawValue>, QueryFailure>> {
-        join_all(queries.iter().map(|query| fetch(self.client, status::facts(*query), self.remote))).await
+        let fetch_one = |query: &StatusQuery| {
+            let limit = if self.has_leader && query.reads_catalog() { CATALOG_TIMEOUT } else { RESPONSE_TIMEOUT };
+            fetch_within(limit, self.client, status::facts(*query), self.remote)
+        };
+        join_all(queries.iter().map(fetch_one)).await
     }
 
     async fn may_read_acls(&self) -> bool {
-        with_timeout(self.client.is_allowed("acl", "", "read")).await.unwrap_or(false)
+        with_timeout(RESPONSE_TIMEOUT, self.client.is_allowed("acl", "", "read")).await.unwrap_or(false)
     }
 
     async fn pause(&self, duration: Duration) {
@@ -97,14 +107,22 @@ async fn fetch<T: DeserializeOwned>(
     query: ApiQuery<T>,
     datacenter: Option<&str>,
 ) -> Result<T, QueryFailure> {
-    let query = withheld_from(query, datacenter);
-    with_timeout(Box::pin(client.query(&query))).await.map(|response| response.value)
+    fetch_within(RESPONSE_TIMEOUT, client, query, datacenter).await
 }
 
-/// Limits a request to [`RESPONSE_TIMEOUT`].
-async fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, QueryFailure> {
-    let Ok(response) = timeout(RESPONSE_TIMEOUT, request).await else {
-        let reason = format!("no response within {} s", RESPONSE_TIMEOUT.as_secs());
+async fn fetch_within<T: DeserializeOwned>(
+    limit: Duration,
+    client: &Client,
+    query: ApiQuery<T>,
+    datacenter: Option<&str>,
+) -> Result<T, QueryFailure> {
+    let query = withheld_from(query, datacenter);
+    with_timeout(limit, Box::pin(client.query(&query))).await.map(|response| response.value)
+}
+
+async fn with_timeout<T>(limit: Duration, request: impl Future<Output = Result<T, Error>>) -> Result<T, QueryFailure> {
+    let Ok(response) = timeout(limit, request).await else {
+        let reason = format!("no response within {} s", limit.as_secs());
         return Err(QueryFailure { status: None, reason });
     };
     response.map_err(|error| match error.error_response() {
