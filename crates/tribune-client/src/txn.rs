@@ -1,5 +1,7 @@
-//! Transactions on the catalog: `/v1/txn`.
+//! Transactions on keys and the catalog: `/v1/txn`.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 pub use tribune_api::txn::{OPERATIONS_MAX, TxnFailure};
@@ -24,6 +26,18 @@ impl TxnOperation {
     /// Requires that `session` holds the lock on `key`.
     pub fn check_session(key: &str, session: &str) -> Self {
         Self(json!({"KV": {"Verb": "check-session", "Key": key, "Session": session}}))
+    }
+
+    /// Writes a key if it still has this modify index. With 0, it must not exist.
+    pub fn compare_and_set_key(key: &str, value: &[u8], flags: u64, index: u64) -> Self {
+        Self(
+            json!({"KV": {"Verb": "cas", "Key": key, "Value": STANDARD.encode(value), "Flags": flags, "Index": index}}),
+        )
+    }
+
+    /// Deletes a key if it still has this modify index.
+    pub fn compare_and_delete_key(key: &str, index: u64) -> Self {
+        Self(json!({"KV": {"Verb": "delete-cas", "Key": key, "Index": index}}))
     }
 
     /// Writes a node if it still has its `modify_index`. With 0, it must not exist.

@@ -44,7 +44,12 @@ const EXTERNAL_SERVICES: &[&str] =
 const KEY_REPLICATION: &[&str] =
     &["operations/deployment.md", "operations/federation.md", "operations/key-replication.md"];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
-const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/everyday-tasks.md", "operations/enrollment.md"];
+const ENROLLMENT: &[&str] = &[
+    "operations/deployment.md",
+    "operations/everyday-tasks.md",
+    "operations/restore-keys.md",
+    "operations/enrollment.md",
+];
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
 const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];

@@ -1,5 +1,7 @@
 //! Following the change history across servers, through a leader failure and a full restart, and purging it.
 
+mod key_restore;
+
 use std::net::SocketAddr;
 use std::process::Command;
 

@@ -18,6 +18,7 @@ mod identity;
 mod invitation_secrecy;
 pub(crate) mod key_replication;
 mod lab;
+mod large_records;
 mod links;
 mod lost_primary;
 mod matrix;

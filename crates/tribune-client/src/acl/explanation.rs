@@ -1,13 +1,30 @@
 //! Explanations of why a token is allowed or denied an operation.
 
 use http::Method;
+use serde::Deserialize;
+use serde_json::json;
 
 use super::{AclExplainRequest, AclExplanation};
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
+/// The result of one check of `/v1/internal/acl/authorize`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AuthorizationVerdict {
+    allow: bool,
+}
+
 impl Client {
+    /// Returns whether the client's own token may write every key that starts with `prefix`, whether or not it exists.
+    pub async fn may_write_prefix(&self, prefix: &str) -> Result<bool, Error> {
+        let checks = json!([{"Resource": "key", "Segment": prefix, "Access": "write-prefix"}]);
+        let request = ApiRequest::new(Method::POST, &["internal", "acl", "authorize"]).with_json(&checks)?;
+        let [verdict]: [AuthorizationVerdict; 1] = self.send_change_and_decode(&request).await?;
+        Ok(verdict.allow)
+    }
+
     /// Explains why a token is allowed or denied an operation. Requires `acl:read` for tokens other than the client's
     /// own.
     pub async fn explain_acl(

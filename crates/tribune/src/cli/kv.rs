@@ -1,4 +1,4 @@
-//! `tribune kv`: reads, writes and deletes keys, exports and imports them as JSON, and replicates them.
+//! `tribune kv`: reads, writes and deletes keys, exports and imports them as JSON, and restores and replicates them.
 
 mod delete;
 mod export;
@@ -6,6 +6,7 @@ mod get;
 mod import;
 mod put;
 mod replication;
+mod restore;
 
 use anyhow::anyhow;
 
@@ -21,6 +22,7 @@ pub(super) enum KvCommand {
     Put(put::KvPutArguments),
     #[command(subcommand)]
     Replication(replication::KvReplicationCommand),
+    Restore(restore::KvRestoreArguments),
 }
 
 pub(super) fn run(command: &KvCommand) -> CommandResult {
@@ -31,6 +33,7 @@ pub(super) fn run(command: &KvCommand) -> CommandResult {
         KvCommand::Import(arguments) => import::run(arguments),
         KvCommand::Put(arguments) => put::run(arguments),
         KvCommand::Replication(command) => replication::run(command),
+        KvCommand::Restore(arguments) => restore::run(arguments),
     }
 }
 

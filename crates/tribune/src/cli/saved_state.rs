@@ -140,7 +140,6 @@ impl Read for FileCursor {
 }
 
 /// Passes each record of a backup or a snapshot to `visit`. They can be trusted only once this has succeeded.
-#[expect(dead_code, reason = "for `kv restore`")]
 pub(super) fn visit_saved_records(
     file: &Path,
     secret: &BackupSecretFlag,
