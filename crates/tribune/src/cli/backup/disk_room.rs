@@ -42,9 +42,10 @@ impl<'a> ReserveKeepingWriter<'a> {
         Self { file, dir, needs, expendable, has_deleted: false, unsynced_bytes: 0 }
     }
 
-    /// Returns whether backups have been deleted for lack of room.
-    pub(super) fn has_deleted(&self) -> bool {
-        self.has_deleted
+    /// Returns whether this backup took the room of others, or leaves none for another of its size.
+    pub(super) fn is_out_of_room(&self) -> io::Result<bool> {
+        let needed = self.needs.wanted_bytes + SLACK_BYTES + self.file.metadata()?.len();
+        Ok(self.has_deleted || FileSystemSpace::read(self.dir)?.available_bytes < needed)
     }
 
     fn make_room(&mut self, bytes: usize) -> io::Result<()> {

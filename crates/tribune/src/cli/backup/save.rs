@@ -89,11 +89,12 @@ fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource)
     };
     let client = arguments.connection.build_client()?;
     let download = SnapshotDownload { client, datacenter: None, stale: arguments.stale, failure: FAILURE };
-    let (backup, has_deleted) = download.run(|snapshot| {
+    let (backup, is_out_of_room) = download.run(|snapshot| {
         let backup = PlannedBackup::new(arguments, own, source, secret, snapshot.peek_meta().context(FAILURE)?)?;
         let written = backup.write(arguments, source, snapshot);
-        let has_deleted = written.with_context(|| format!("cannot write to {}", describe_destination(&backup.file)))?;
-        Ok((backup, has_deleted))
+        let is_out_of_room =
+            written.with_context(|| format!("cannot write to {}", describe_destination(&backup.file)))?;
+        Ok((backup, is_out_of_room))
     })?;
     let destination = describe_destination(&backup.file);
     eprintln!("Saved a backup of {} at index {} to {destination}", own.config.datacenter, backup.meta.index);
@@ -103,8 +104,8 @@ fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource)
     if let Some(keep) = arguments.keep {
         let kept = backup.series.prune(&backup.file, keep).context("failed to delete earlier backups")?;
         let mut shortfall = None;
-        if has_deleted && kept < keep.get() {
-            eprintln!("The disk has room for only {kept} of the {keep} backups, so older ones were deleted.");
+        if is_out_of_room && kept < keep.get() {
+            eprintln!("The disk has room for only {kept} of the {keep} backups.");
             shortfall = Some(BackupShortfall { kept, wanted: keep.get() });
         }
         recorded = recorded.and_then(|()| source.record_shortfall(shortfall));
@@ -160,7 +161,7 @@ impl PlannedBackup {
         Ok(Self { meta, saved, encryption, series, file })
     }
 
-    /// Writes the backup to its destination. Returns whether earlier ones were deleted to make room.
+    /// Writes the backup to its destination. Returns whether its disk has no room for more backups.
     fn write(
         &self,
         arguments: &BackupSaveArguments,
@@ -189,9 +190,9 @@ impl PlannedBackup {
         let needs = server_needs(dir, source.data_dir(), self.meta.size)?;
         let mut output = ReserveKeepingWriter::new(pending.file(), dir, needs, expendable);
         self.write_content(snapshot, &mut output)?;
-        let has_deleted = output.has_deleted();
+        let is_out_of_room = output.is_out_of_room()?;
         pending.commit(&[])?;
-        Ok(has_deleted)
+        Ok(is_out_of_room)
     }
 
     fn write_content(&self, snapshot: ArrivingSnapshot<'_>, output: &mut dyn Write) -> anyhow::Result<()> {
