@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::State;
-use super::record_footprint::{OUTPUT_BYTES_INCLUDED, RecordFootprint, SERVICE_BYTES, estimate_bytes, key_bytes};
+use super::record_footprint::{OUTPUT_BYTES_INCLUDED, RecordFootprint, SERVICE_BYTES, key_bytes};
 use crate::acl::{AclChange, AclObject};
 use crate::check::ReservedCheck;
 use crate::command::{Command, Registration};
@@ -60,8 +60,10 @@ impl State {
                 }
             }
             Command::KvReplication(change) => {
-                if matches!(**change, KvReplicationChange::Copy { .. }) {
-                    growth.keys = estimate_bytes(change);
+                if let KvReplicationChange::Copy { page, .. } = &**change {
+                    for (key, value) in &page.changes {
+                        growth.keys += value.as_ref().map_or(0, |copied| key_bytes(key, &copied.value));
+                    }
                 }
             }
             Command::Deregister(_)

@@ -11,6 +11,7 @@ use imbl::OrdSet;
 
 use super::State;
 use super::catalog::StateChange;
+use super::measured_map::MeasuredMap;
 use super::tables::PersistentMap;
 use crate::command::CommandRefusal;
 use crate::ids::Index;
@@ -23,7 +24,7 @@ use crate::kv_replication::{
 use crate::time::Timestamp;
 
 /// Changes that readers do not see yet. Each differs from the visible key, and `None` deletes it.
-type StagedChanges = PersistentMap<KvKey, Option<KvCopiedValue>>;
+type StagedChanges = MeasuredMap<KvKey, Option<KvCopiedValue>>;
 
 /// What a datacenter lets others copy, and what it copies from them.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -36,6 +37,11 @@ pub(super) struct KvReplicationTable {
 }
 
 impl KvReplicationTable {
+    /// Returns the size of the keys that readers do not see yet.
+    pub(super) fn staged_bytes(&self) -> u64 {
+        self.staged.bytes()
+    }
+
     pub(super) fn records(&self) -> impl Iterator<Item = KvReplicationRecord> + '_ {
         let origin = self.origin.map(KvReplicationRecord::Origin);
         let grants = self.grants.iter().cloned().map(KvReplicationRecord::Grant);

@@ -13,6 +13,7 @@ use super::tables::{InstanceRow, NodeRow};
 use crate::acl::AclObject;
 use crate::config_entry::ConfigEntry;
 use crate::kv::{KvEntry, KvKey, KvValue};
+use crate::kv_replication::KvCopiedValue;
 use crate::model::{Check, Node, ServiceInstance, SmallMap, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::session::Session;
@@ -110,6 +111,13 @@ impl RecordFootprint for KvEntry {
     }
 }
 
+/// A staged change of a replicated key. It lacks the name, and so counts slightly less than the key will.
+impl RecordFootprint for Option<KvCopiedValue> {
+    fn footprint_bytes(&self) -> u64 {
+        self.as_ref().map_or(0, |copied| KEY_BYTES + copied.value.as_bytes().len() as u64)
+    }
+}
+
 impl RecordFootprint for Session {
     fn footprint_bytes(&self) -> u64 {
         let mut bytes = SESSION_BYTES + text_bytes(&[&self.name, self.node.as_str(), &self.ttl_text]);
@@ -146,7 +154,7 @@ pub(super) fn key_bytes(key: &KvKey, value: &KvValue) -> u64 {
 
 /// Estimates the memory of any value from its encoding. The encoder writes each field separately, so the number of
 /// writes accounts for lists of many short strings, which take far more in memory than encoded.
-pub(super) fn estimate_bytes(value: &impl Serialize) -> u64 {
+fn estimate_bytes(value: &impl Serialize) -> u64 {
     let mut counter = FieldCounter::default();
     // The counter never fails, and whatever is in the state can be encoded.
     let _ = rmp_serde::encode::write(&mut counter, value);

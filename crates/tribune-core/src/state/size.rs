@@ -27,7 +27,7 @@ impl State {
     pub fn size(&self) -> StateSize {
         StateSize {
             catalog: self.nodes.bytes() + self.services.len() as u64 * SERVICE_BYTES,
-            keys: self.keys.entries.bytes(),
+            keys: self.keys.entries.bytes() + self.kv_replication.staged_bytes(),
             sessions: self.sessions.by_id.bytes(),
             acls: self.acl.objects.bytes(),
             other: self.queries.bytes() + self.config.entries.bytes(),

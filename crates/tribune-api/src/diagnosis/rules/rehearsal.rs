@@ -5,10 +5,11 @@ use crate::diagnosis::ProblemKind as Kind;
 
 /// The problems that follow from the isolation of a copy. Their remedies would connect it to the hosts and datacenters
 /// of the real one, or have its backups stored with the real ones.
-const EXPECTED_KINDS: [Kind; 7] = [
+const EXPECTED_KINDS: [Kind; 8] = [
     Kind::HostsMissing,
     Kind::AclReplication,
     Kind::KvCopyFrozen,
+    Kind::KvCopyBehind,
     Kind::BackupOutdated,
     Kind::LeaseOverdue,
     Kind::AgentsUnmonitored,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use tribune_client::kv_replication::{self, KvCopyOptions, KvReplicationBody};
+use tribune_core::{BYTE_UNITS, format_bytes};
 
 use super::strip_leading_slash;
 use crate::cli::connection::{ListingArguments, ScopeArguments};
@@ -20,9 +21,6 @@ const FROZEN_WAIT_MAX: Duration = Duration::from_secs(8);
 
 /// How long `add` waits for a copy whose size does not change, as when its datacenter has lost its leader.
 const STALL_MAX: Duration = Duration::from_secs(300);
-
-/// The units of sizes, largest first.
-const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// Replicates a prefix of keys from one datacenter to others.
 #[derive(Debug, clap::Subcommand)]
@@ -122,7 +120,7 @@ fn add(arguments: &KvCopyArguments) -> CommandResult {
         let listed = scope.query("The copy was added, but its progress is unknown", kv_replication::list())?;
         let copy = listed.copies.into_iter().find(|copy| copy.prefix == *prefix);
         let copy = copy.context("The copy was added, but is no longer listed. See `tribune kv replication list`.")?;
-        let size = format_size(copy.bytes);
+        let size = format_bytes(copy.bytes);
         match &copy.failure {
             // Only the leader knows the lag. A larger one means that the keys may be from before this command.
             None if copy.lag_seconds.is_some_and(|lag| lag <= added_at.elapsed().as_secs()) => {
@@ -160,7 +158,7 @@ fn list(ListingArguments { format, scope }: &ListingArguments) -> CommandResult 
         let rows = copies.iter().map(|copy| {
             let reason = copy.describe_failure().map(|reason| format!(": {reason}")).unwrap_or_default();
             let state = copy.describe_state() + &reason;
-            row([&copy.prefix, &copy.from, &format_size(copy.bytes), &format_size(copy.bytes_max), &state])
+            row([&copy.prefix, &copy.from, &format_bytes(copy.bytes), &format_bytes(copy.bytes_max), &state])
         });
         tables.push(format_table(&["Prefix", "Copied from", "Size", "Limit", "State"], rows));
     }
@@ -179,15 +177,10 @@ fn parse_prefix(text: &str) -> Result<String, &'static str> {
 }
 
 fn parse_size(text: &str) -> Result<u64, &'static str> {
-    let with_unit = SIZE_UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)));
+    let with_unit = BYTE_UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)));
     let (number, unit) = with_unit.unwrap_or((text, 1));
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
     bytes.filter(|bytes| *bytes > 0).ok_or("expected a positive whole number of bytes, KiB, MiB or GiB, such as 512MiB")
-}
-
-fn format_size(bytes: u64) -> String {
-    let (name, unit) = SIZE_UNITS.into_iter().find(|(_, unit)| bytes >= *unit).unwrap_or(("B", 1));
-    format!("{} {name}", (bytes as f64 / unit as f64 * 10.0).round() / 10.0)
 }
 
 #[cfg(test)]
@@ -200,6 +193,5 @@ mod tests {
         for invalid in ["", "0", "1MB", "1.5GiB", "99999999999GiB"] {
             assert!(parse_size(invalid).is_err(), "{invalid}");
         }
-        assert_eq!([0, 1536, 256 << 20].map(format_size), ["0 B", "1.5 KiB", "256 MiB"]);
     }
 }
