@@ -106,6 +106,9 @@ async fn send(request: &PageRequest, query: StatusQuery) -> Result<Box<RawValue>
     if query == StatusQuery::FEDERATION {
         target = target.parameter("no-wait", "");
     }
+    if query.is_brief() {
+        target = target.parameter("brief", "");
+    }
     if query.is_stale {
         target = target.parameter("stale", "");
     }
