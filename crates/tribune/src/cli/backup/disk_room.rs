@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use tribune_agent::data_dir::RAFT_DIR;
 use tribune_core::format_bytes;
 use tribune_os::FileSystemSpace;
 use tribune_raft::ServerDiskNeeds;
@@ -98,7 +99,11 @@ pub(super) fn server_needs(dir: &Path, data_dir: &Path, state_bytes: u64) -> io:
     // The subvolumes of Btrfs share their space, but each has its own device number.
     let is_data_disk =
         dir.metadata()?.dev() == data_dir.metadata()?.dev() || FileSystemSpace::read(dir)?.total_bytes == total_bytes;
-    if is_data_disk { ServerDiskNeeds::measure(data_dir, state_bytes) } else { Ok(ServerDiskNeeds::default()) }
+    if is_data_disk {
+        ServerDiskNeeds::measure(&data_dir.join(RAFT_DIR), state_bytes)
+    } else {
+        Ok(ServerDiskNeeds::default())
+    }
 }
 
 #[cfg(test)]
