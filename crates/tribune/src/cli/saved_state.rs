@@ -64,6 +64,9 @@ pub(super) struct RereadableFile {
 impl SavedFile {
     /// Opens a file, or standard input for `-`. Refuses another kind of file by its start, however large it is.
     pub(super) fn open(file: &Path, secret: &BackupSecretFlag) -> anyhow::Result<Self> {
+        if let Some(secret_file) = &secret.secret_file {
+            check_one_standard_input(file, secret_file)?;
+        }
         let input = tribune_os::open_input(file).map_err(|error| open_failed(file, &error))?;
         let mut start = Vec::new();
         (&input).take(START_BYTES).read_to_end(&mut start).map_err(|error| open_failed(file, &error))?;
@@ -150,9 +153,14 @@ pub(super) fn visit_saved_records(
 
 /// Reads the secrets in `file`, of which one should open `backup`. There is at least one.
 pub(super) fn read_secrets_of(backup: &Path, file: &Path) -> anyhow::Result<Vec<BackupSecret>> {
-    let stdin = Path::new("-");
-    ensure!(backup != stdin || file != stdin, "the backup and its secret cannot both come from standard input");
+    check_one_standard_input(backup, file)?;
     read_secrets(file)
+}
+
+fn check_one_standard_input(backup: &Path, secret_file: &Path) -> anyhow::Result<()> {
+    let stdin = Path::new("-");
+    ensure!(backup != stdin || secret_file != stdin, "the backup and its secret cannot both come from standard input");
+    Ok(())
 }
 
 /// Reads the secrets in a file, or in standard input for `-`. There is at least one.

@@ -54,7 +54,7 @@ pub(in crate::cli) struct KvRestoreArguments {
     /// Does not ask. Without it and without a terminal, nothing is changed.
     #[arg(long)]
     yes: bool,
-    /// Lists every key, instead of the first 20 of each kind.
+    /// Shows every key, instead of the first 20 of each kind.
     #[arg(long)]
     verbose: bool,
     /// The prefix, as for `kv delete -recurse`, or / for all keys.

@@ -192,7 +192,7 @@ impl HistoryRewind {
             && self.keys.values().all(|earlier| *earlier == EarlierKey::Absent)
         {
             bail!(
-                "Error! The history does not reach back to {}: the first key under {prefix:?} was created at {}. \
+                "Error! The history of {prefix:?} does not reach back to {}: its first key was created at {}. \
                  Name a later time, or {USE_A_FILE}.",
                 format_rfc3339_millis(time),
                 format_rfc3339_millis(oldest)
