@@ -21,11 +21,12 @@ pub const QUOTA_SETTING: &str = "limits.state_max_bytes";
 /// The largest quota. With the reserves on top of it, the state still fits the 4 GiB that servers transfer and restore.
 pub const QUOTA_BYTES_MAX: u64 = 2816 << 20;
 
-/// The memory for everything but the state: code, caches and requests. A small server gives it half of what it has.
-const OTHER_MEMORY_BYTES: u64 = 256 << 20;
+/// The memory for everything but the state: code, caches, requests, and what the allocator retains. A small server gives
+/// it three quarters of what it has.
+const OTHER_MEMORY_BYTES: u64 = 512 << 20;
 
 /// Memory as a multiple of the quota. Beside the state and its reserve, a server holds the versions in its last snapshot
-/// and in the one that it writes, which differ in every record that has changed since.
+/// and in the one that it writes, which differ in every record that has changed since. A restore takes as much.
 const MEMORY_FACTOR: u64 = 4;
 
 /// Disk space as a multiple of the quota: three snapshots, a log of twice their size in pages that are up to half empty,
@@ -126,7 +127,7 @@ impl ServerQuota {
     pub fn derive(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Self {
         let mut quota = Self { bytes: QUOTA_BYTES_MAX, source: QuotaSource::Maximum };
         if let Some(memory) = memory_bytes {
-            let for_state = memory - OTHER_MEMORY_BYTES.min(memory / 2);
+            let for_state = memory - OTHER_MEMORY_BYTES.min(memory / 4 * 3);
             quota.lower_to(for_state / MEMORY_FACTOR, QuotaSource::Memory);
         }
         if let Some(disk) = disk_bytes {
@@ -213,8 +214,8 @@ mod tests {
     #[test]
     fn the_scarcest_resource_sets_the_quota() {
         let cases = [
-            (Some(256 * MIB), Some(1000 * MIB), 32 * MIB, QuotaSource::Memory),
-            (Some(2304 * MIB), None, 512 * MIB, QuotaSource::Memory),
+            (Some(256 * MIB), Some(1000 * MIB), 16 * MIB, QuotaSource::Memory),
+            (Some(2560 * MIB), None, 512 * MIB, QuotaSource::Memory),
             (Some(8192 * MIB), Some(1000 * MIB), 100 * MIB, QuotaSource::Disk),
             (Some(u64::MAX), Some(u64::MAX), QUOTA_BYTES_MAX, QuotaSource::Maximum),
             (None, None, QUOTA_BYTES_MAX, QuotaSource::Maximum),

@@ -85,7 +85,7 @@ impl ServerDiskNeeds {
     /// Measures the needs of a server that has its data in `data_dir`, and a state of `state_bytes`. Blocks.
     pub fn measure(data_dir: &Path, state_bytes: u64) -> io::Result<Self> {
         let total = FileSystemSpace::read(data_dir)?.total_bytes;
-        let required_bytes = 2 * reserve_bytes(total) + state_bytes;
+        let required_bytes = reserve_bytes(total) / 4 * 5 + state_bytes;
 
         let history = HistoryConfig::default().bytes_max.min(total / HISTORY_DISK_DIVISOR);
         let usable = state_bytes * WANTED_QUOTA_PERCENT / 100 * DISK_FACTOR + history + reserve_bytes(total);
@@ -147,12 +147,11 @@ impl DiskSpace {
 
     /// Returns the bytes that must remain free after a client write.
     fn required_bytes(&self, reserve: u64, priority: WritePriority, state_bytes: u64) -> u64 {
-        let next_snapshot = self.growth.next_snapshot_bytes_max();
-        let for_discovery = (reserve + next_snapshot).min(RESERVE_BYTES_MAX);
+        // The log's growth overstates the snapshot if keys are rewritten or deleted, or a restore is staged.
+        let with_snapshot = reserve + self.growth.next_snapshot_bytes_max().min(state_bytes);
         match priority {
-            // The log's growth overstates the snapshot if the same keys are written again and again.
-            WritePriority::Data => for_discovery.max(reserve + next_snapshot.min(state_bytes)),
-            WritePriority::Discovery => for_discovery,
+            WritePriority::Data => with_snapshot,
+            WritePriority::Discovery => with_snapshot.min(RESERVE_BYTES_MAX),
             WritePriority::Relief => reserve / 8 * 3,
         }
     }

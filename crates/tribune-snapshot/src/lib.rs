@@ -8,7 +8,7 @@
 //!
 //! The format of `state.bin` is specific to each implementation. [`consul`] converts Consul's, in memory. Tribune's is
 //! written and read one record at a time, so its size has no limit. A reader that keeps the records refuses a state
-//! that takes over half of the memory, before it decompresses it.
+//! that takes over a third of the memory, before it decompresses it.
 
 mod chunk_reader;
 pub mod consul;

@@ -149,11 +149,11 @@ fn read_either_format(
     Ok((meta, imported))
 }
 
-/// Refuses a state that cannot fit into memory twice, as a restore holds it. If that is unknown, the attempt decides.
+/// Refuses a state that cannot fit into memory three times, as a restore needs. If that is unknown, the attempt decides.
 fn require_memory(state_bytes: u64) -> Result<(), ArchiveError> {
     match tribune_os::memory_limit() {
-        Ok(limit) if state_bytes > limit / 2 => Err(invalid_archive(format!(
-            "the state of {} takes more than half of this host's memory, {}; use a host with more memory",
+        Ok(limit) if state_bytes > limit / 3 => Err(invalid_archive(format!(
+            "the state of {} takes more than a third of this host's memory, {}; use a host with more memory",
             format_bytes(state_bytes),
             format_bytes(limit)
         ))),

@@ -333,8 +333,14 @@ impl AutopilotState {
         let ids = |predicate: fn(&ServerHealth) -> bool| {
             report.servers.iter().filter(|it| predicate(it)).map(|it| it.id.to_string()).collect()
         };
-        let server =
-            |it: &ServerHealth| (it.id.to_string(), AutopilotServer::new(it, meta(&it.name).unwrap_or_default()));
+        let server = |it: &ServerHealth| {
+            let mut server = AutopilotServer::new(it, meta(&it.name).unwrap_or_default());
+            // The report is seconds old, in which a writer can fill the quota.
+            if it.leader {
+                server.vitals.state_bytes = state.size().total();
+            }
+            (it.id.to_string(), server)
+        };
         Self {
             healthy: report.healthy,
             failure_tolerance: report.failure_tolerance,

@@ -315,17 +315,15 @@ impl Replica {
     ) -> Result<WritePermit, Error> {
         let length = encoded_length(proposal)?;
         let share = acquire_share(&self.0.proposals, length)?;
-        let priority = match proposal {
-            LogProposal::Command(command, _) => command.write_priority(),
-            LogProposal::Restore(step, _) => step.write_priority(),
+        let disk = match (proposal, &self.0.space) {
+            (_, None) => None,
+            (LogProposal::Command(command, _), Some(space)) => {
+                Some(space.reserve(length, command.write_priority(), self.state().size().total())?)
+            }
+            // The running state is about to be replaced, and needs no room for another snapshot.
+            (LogProposal::Restore(step, _), Some(space)) => Some(space.reserve(length, step.write_priority(), 0)?),
         };
-        let disk = self.reserve_disk_space(length, priority)?;
         Ok(WritePermit { _share: share, _disk: disk, _growth: growth })
-    }
-
-    fn reserve_disk_space(&self, bytes: usize, priority: WritePriority) -> Result<Option<DiskReservation>, Error> {
-        let Some(space) = &self.0.space else { return Ok(None) };
-        space.reserve(bytes, priority, self.state().size().total()).map(Some)
     }
 
     /// Appends an entry, only in `term` if given, and waits until it is committed and applied.
@@ -433,7 +431,8 @@ impl Replica {
 
     /// Returns whether the disk is too full for writes of this priority.
     pub(super) fn lacks_disk_space(&self, priority: WritePriority) -> bool {
-        self.reserve_disk_space(0, priority).is_err()
+        let Some(space) = &self.0.space else { return false };
+        space.reserve(0, priority, self.state().size().total()).is_err()
     }
 
     fn check_running(&self) -> Result<(), Error> {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tracing::{debug, info, warn};
+use tribune_core::format_bytes;
 use tribune_core::quota::{DatacenterQuota, QuotaSource, ServerQuota, StateSize};
-use tribune_core::{Command, State, format_bytes};
 
 use super::Replica;
 use crate::config::{Config, ReplicaStorage, ServerInfo};
@@ -18,6 +18,10 @@ use crate::types::LogProposal;
 /// Number of measurements of which the largest counts. A snapshot that is being removed is neither free space nor a
 /// file, and must not lower the quota for that moment.
 const MEASUREMENTS_KEPT: usize = 4;
+
+/// The percentage of the quota up to which the outputs of checks may grow. A mass failure must leave room for the
+/// registrations of the replacements.
+const OUTPUT_PERCENT_MAX: u64 = 90;
 
 /// The quotas of the servers, and the growth that the leader has admitted but not applied.
 #[derive(Debug)]
@@ -152,29 +156,29 @@ impl Replica {
             return Ok((proposal, None));
         }
 
-        // Far from the quota, the upper bound is precise enough.
         let quota = self.quota();
-        if let Some(reservation) = self.reserve_growth(quota.quota, growth_max) {
-            return Ok((proposal, Some(reservation)));
-        }
-        if let Some(reservation) = self.reserve_exact_growth(quota.quota, &state, command) {
-            return Ok((proposal, Some(reservation)));
-        }
-        // The status of a check matters more than its output.
-        if let Some(shortened) = command.with_short_outputs()
-            && let Some(reservation) = self.reserve_exact_growth(quota.quota, &state, &shortened)
+        let bytes_max = (state.size() + *self.0.quotas.pending.lock() + growth_max).total();
+        let mut command = command.clone();
+        if bytes_max > quota.quota.bytes / 100 * OUTPUT_PERCENT_MAX
+            && let Some(shortened) = command.with_short_outputs()
+            && state.growth(&command).total() > 0
         {
-            debug!("shortening the output of a check because the state has reached its quota");
-            return Ok((LogProposal::Command(Arc::new(shortened), author.clone()), Some(reservation)));
+            debug!("shortening the output of a check because the state is near its quota");
+            command = Arc::new(shortened);
+        }
+
+        // Far from the quota, the upper bound is precise enough.
+        let mut reservation = self.reserve_growth(quota.quota, growth_max);
+        if reservation.is_none() {
+            reservation = self.reserve_growth(quota.quota, state.growth(&command));
+        }
+        if reservation.is_some() {
+            return Ok((LogProposal::Command(command, author.clone()), reservation));
         }
 
         debug!(%quota, "rejecting a write because the state has reached its quota");
         metrics::counter!("tribune.state.refused_writes").increment(1);
         Err(Error::OverQuota(quota))
-    }
-
-    fn reserve_exact_growth(&self, quota: ServerQuota, state: &State, command: &Command) -> Option<GrowthReservation> {
-        self.reserve_growth(quota, state.growth(command))
     }
 
     fn reserve_growth(&self, quota: ServerQuota, growth: StateSize) -> Option<GrowthReservation> {

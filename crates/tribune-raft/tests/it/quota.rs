@@ -86,6 +86,27 @@ async fn health_is_written_although_the_catalog_has_taken_the_quota() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outputs_of_a_mass_failure_leave_room_for_registrations() {
+    let (cluster, _) = bootstrap().await;
+    let leader = cluster.get(cluster.leader().await);
+    let report = |number: u32, output_bytes: usize| {
+        let check = Check::new(CheckId::new(format!("check-{number}")).unwrap(), "alive", HealthStatus::Critical);
+        let check = Check { output: "x".repeat(output_bytes).into(), ..check };
+        propose(leader, Registration { checks: vec![check], ..Registration::new(node(1)) }.into())
+    };
+    for output_bytes in [0, VALUE] {
+        for number in 0..200 {
+            report(number, output_bytes).await;
+        }
+    }
+
+    for number in 2..20 {
+        propose(leader, register(number, "web")).await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restore_whose_client_has_gone_does_not_prevent_snapshots() {
     let cluster = Cluster::bootstrap_with(3, |config| Config { log_budget: QUOTA, ..config }).await;
     let leader = cluster.get(cluster.leader().await);

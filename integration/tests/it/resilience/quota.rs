@@ -97,17 +97,36 @@ fn a_server_with_a_memory_limit_outlasts_a_runaway_writer() {
             assert_eq!(response.status, 200, "{}", response.text());
         }
     }
-    let restored = restore(&node, &node);
-    assert_eq!(restored.status, 200, "{}", restored.text());
+    // The allocator keeps some of what each one has taken.
+    for _ in 0..4 {
+        let restored = restore(&node, &node);
+        assert_eq!(restored.status, 200, "{}", restored.text());
+    }
     node.kill().unwrap();
     node.restart().unwrap();
 
     let larger = TestNode::start().unwrap();
-    for number in 0..count * 8 / 5 {
+    for number in 0..2 * count {
         assert_eq!(put(&larger, &format!("jobs/results/{number}"), 0).status, 200);
     }
     let refusal = restore(&larger, &node).text();
     assert!(refusal.contains("nothing was restored") && refusal.contains("more memory"), "{refusal}");
+    delete_and_resume(&node);
+}
+
+#[test]
+#[ignore = "needs root; run .ci/suite resilience"]
+fn a_state_at_its_quota_is_restored_beside_a_long_log() {
+    let disk = SmallDisk::mount().unwrap();
+    disk.resize(200).unwrap();
+    let node = TestNode::start_with(NodeSettings { data_dir: Some(disk.data_dir()), ..Default::default() }).unwrap();
+    run_away(&node);
+    for round in 1..=250 {
+        eventually("a value is replaced", LIMIT, || Ok(put(&node, "jobs/results/0", round).status == 200)).unwrap();
+    }
+
+    let restored = restore(&node, &node);
+    assert_eq!(restored.status, 200, "{}", restored.text());
     delete_and_resume(&node);
 }
 

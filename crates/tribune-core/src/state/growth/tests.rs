@@ -109,7 +109,7 @@ fn only_commands_that_add_data_count_as_growth() {
 }
 
 #[test]
-fn a_shortened_output_is_no_growth_and_says_so() {
+fn a_shortened_output_is_marked_and_is_no_growth() {
     let state = datacenter();
     let shortened = report(check("alive", HealthStatus::Critical, 4000)).with_short_outputs().unwrap();
     assert_eq!(state.growth(&shortened), StateSize::default());
