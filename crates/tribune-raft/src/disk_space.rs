@@ -36,6 +36,8 @@ const USAGE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Peak disk usage of an entry as a multiple of its size: pages are up to twice as large, and are rewritten before the
 /// old ones are freed.
 const WRITE_FACTOR: u64 = 4;
+/// The room that compacting the log takes, as a multiple of its budget.
+const COMPACTION_BUDGETS: u64 = 2;
 /// The history takes at most the usable disk space divided by this.
 pub(crate) const HISTORY_DISK_DIVISOR: u64 = 8;
 /// The quota that other writers leave, as a percentage of the state. It keeps `tribune status` from warning.
@@ -104,16 +106,34 @@ impl DiskSpace {
         &self.directory
     }
 
-    /// Reserves space for a client's entry. Fails if the disk is too full for its priority.
+    /// Reserves space for a client's entry beside a state of `state_bytes`. Fails if the disk is too full for its priority.
     pub(crate) fn reserve(
         &self,
         bytes: usize,
         priority: WritePriority,
         state_bytes: u64,
     ) -> Result<DiskReservation, Error> {
+        // The log's growth overstates the next snapshot if keys are rewritten or deleted, or a restore is staged. Some of
+        // it must count, because the log's file shrinks only if there is room to copy the entries that are retained.
+        let upkeep_max = state_bytes + COMPACTION_BUDGETS * self.growth.budget();
+        self.reserve_beside(bytes, priority, self.growth.next_snapshot_bytes_max().min(upkeep_max))
+    }
+
+    /// Reserves space for a step of a restore. The running state is about to be replaced, and needs no further snapshot.
+    pub(crate) fn reserve_for_restore(&self, bytes: usize, priority: WritePriority) -> Result<DiskReservation, Error> {
+        self.reserve_beside(bytes, priority, 0)
+    }
+
+    /// `upkeep_bytes` is the room for the next snapshot and compaction.
+    fn reserve_beside(
+        &self,
+        bytes: usize,
+        priority: WritePriority,
+        upkeep_bytes: u64,
+    ) -> Result<DiskReservation, Error> {
         let taken = bytes as u64 * WRITE_FACTOR;
         let mut seen = self.seen.lock();
-        let needed = taken + self.required_bytes(seen.reserve, priority, state_bytes);
+        let needed = taken + required_bytes(seen.reserve, priority, upkeep_bytes);
         if seen.at.elapsed() >= USAGE_CHECK_INTERVAL || seen.available < needed {
             *seen = read_disk_usage(&self.directory);
             seen.available = seen.available.saturating_sub(self.in_flight.load(Ordering::Relaxed));
@@ -143,17 +163,6 @@ impl DiskSpace {
     /// Returns the bytes by which the log may grow between snapshots: `wanted`, capped at a fraction of a small disk.
     pub(crate) fn log_budget(&self, wanted: u64) -> u64 {
         wanted.min(self.seen.lock().reserve.max(1))
-    }
-
-    /// Returns the bytes that must remain free after a client write.
-    fn required_bytes(&self, reserve: u64, priority: WritePriority, state_bytes: u64) -> u64 {
-        // The log's growth overstates the snapshot if keys are rewritten or deleted, or a restore is staged.
-        let with_snapshot = reserve + self.growth.next_snapshot_bytes_max().min(state_bytes);
-        match priority {
-            WritePriority::Data => with_snapshot,
-            WritePriority::Discovery => with_snapshot.min(RESERVE_BYTES_MAX),
-            WritePriority::Relief => reserve / 8 * 3,
-        }
     }
 
     fn disk_full_error(&self, available: u64, needed: u64) -> Error {
@@ -199,6 +208,15 @@ fn read_disk_usage(directory: &Path) -> DiskUsage {
         }
     };
     DiskUsage { at: Instant::now(), available, reserve: reserve_bytes(total) }
+}
+
+/// Returns the bytes that must remain free after a client write.
+fn required_bytes(reserve: u64, priority: WritePriority, upkeep_bytes: u64) -> u64 {
+    match priority {
+        WritePriority::Data => reserve + upkeep_bytes,
+        WritePriority::Discovery => (reserve + upkeep_bytes).min(RESERVE_BYTES_MAX),
+        WritePriority::Relief => reserve / 8 * 3,
+    }
 }
 
 fn reserve_bytes(total_bytes: u64) -> u64 {

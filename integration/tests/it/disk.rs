@@ -64,7 +64,7 @@ fn discovery_follows_failures_while_all_disks_are_full() {
     wait_for_instances("&stale", 1);
 
     disks.iter().try_for_each(SmallDisk::fill).unwrap();
-    eventually("writes fail", LIMIT, || Ok(cluster.node(0).put("/v1/kv/probe", &json!(1)).is_err())).unwrap();
+    wait_for_refusal(cluster.node(0));
     client.put("/v1/agent/check/fail/service:web", &json!({})).unwrap();
     wait_for_instances("&stale", 0);
 
@@ -83,7 +83,7 @@ fn deletions_and_restores_use_the_reserve() {
     let snapshot = node.get("/v1/snapshot").unwrap().body;
 
     disk.fill_except(600 << 10).unwrap();
-    eventually("writes fail", LIMIT, || Ok(node.put("/v1/kv/probe", &json!(1)).is_err())).unwrap();
+    wait_for_refusal(&node);
     let revocation = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
     let requests = [
         Request::new("DELETE", "/v1/kv/old"),
@@ -94,6 +94,16 @@ fn deletions_and_restores_use_the_reserve() {
         let response = request.send(node.http()).unwrap();
         assert_eq!(response.status, 200, "{}", response.text());
     }
+}
+
+/// The free space is measured at intervals, so a write may still pass. Repeating its value would need no space.
+fn wait_for_refusal(node: &TestNode) {
+    let mut value = 0;
+    eventually("writes fail", LIMIT, || {
+        value += 1;
+        Ok(node.put("/v1/kv/probe", &json!(value)).is_err())
+    })
+    .unwrap();
 }
 
 fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usize) {

@@ -320,8 +320,9 @@ impl Replica {
             (LogProposal::Command(command, _), Some(space)) => {
                 Some(space.reserve(length, command.write_priority(), self.state().size().total())?)
             }
-            // The running state is about to be replaced, and needs no room for another snapshot.
-            (LogProposal::Restore(step, _), Some(space)) => Some(space.reserve(length, step.write_priority(), 0)?),
+            (LogProposal::Restore(step, _), Some(space)) => {
+                Some(space.reserve_for_restore(length, step.write_priority())?)
+            }
         };
         Ok(WritePermit { _share: share, _disk: disk, _growth: growth })
     }
