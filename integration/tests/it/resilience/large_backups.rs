@@ -131,8 +131,8 @@ fn backups_on_the_data_disk_make_room_and_leave_it_writable() {
         });
     };
 
-    // These would leave a quota that is smaller than the state.
-    for _ in 0..22 {
+    // These would be more than the whole disk.
+    for _ in 0..34 {
         job(48);
     }
     let kept = fs::read_dir(&dir).unwrap().count();
