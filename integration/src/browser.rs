@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::client::Client;
@@ -41,6 +43,8 @@ impl Browser {
         let arguments = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", &profile];
         let options = json!({"alwaysMatch": {
             "goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"},
+            // The CA of a test's datacenter is in no trust store.
+            "acceptInsecureCerts": true,
         }});
         let mut browser = Self { driver, session: String::new(), _process: process };
         let created = browser.call("", json!({"capabilities": options}))?;
@@ -49,7 +53,7 @@ impl Browser {
     }
 
     /// Sends one WebDriver command and returns its value.
-    fn call(&self, command: &str, parameters: Value) -> Result<Value> {
+    pub fn call(&self, command: &str, parameters: Value) -> Result<Value> {
         let target = format!("/session{}{command}", self.session);
         let response = Request::new("POST", &target).body(parameters.to_string()).send(self.driver)?;
         let value = response.json()?["value"].clone();
@@ -60,6 +64,59 @@ impl Browser {
     /// Opens a page and waits until it has loaded.
     pub fn open(&self, address: &str) -> Result<()> {
         self.call("/url", json!({"url": address})).map(drop)
+    }
+
+    /// Presses the browser's Back button.
+    pub fn back(&self) -> Result<()> {
+        self.call("/back", json!({})).map(drop)
+    }
+
+    /// Reloads the page.
+    pub fn reload(&self) -> Result<()> {
+        self.call("/refresh", json!({})).map(drop)
+    }
+
+    /// Saves an image of the whole page as a PNG file.
+    pub fn screenshot(&self, path: &Path) -> Result<()> {
+        let image = self.develop("Page.captureScreenshot", &json!({"captureBeyondViewport": true}))?;
+        let image = STANDARD.decode(image["data"].as_str().context("no image")?)?;
+        Ok(std::fs::write(path, image)?)
+    }
+
+    /// Rests the pointer on the first element that matches a CSS selector.
+    pub fn hover(&self, selector: &str) -> Result<()> {
+        let actions = json!([{"type": "pointerMove", "origin": self.find(selector)?, "x": 0, "y": 0}]);
+        self.call("/actions", json!({"actions": [{"type": "pointer", "id": "mouse", "actions": actions}]})).map(drop)
+    }
+
+    /// Taps the first element that matches a CSS selector with a finger.
+    pub fn tap(&self, selector: &str) -> Result<()> {
+        let finger = json!({"type": "pointer", "id": "finger", "parameters": {"pointerType": "touch"}, "actions": [
+            {"type": "pointerMove", "origin": self.find(selector)?, "x": 0, "y": 0},
+            {"type": "pointerDown", "button": 0},
+            {"type": "pointerUp", "button": 0},
+        ]});
+        self.call("/actions", json!({"actions": [finger]})).map(drop)
+    }
+
+    /// Chooses a file in the form field with this name.
+    pub fn upload(&self, name: &str, file: &Path) -> Result<()> {
+        let element = self.find(&format!("input[type=file][name={}]", json!(name)))?;
+        self.call(&element_command(&element, "value")?, json!({"text": file})).map(drop)
+    }
+
+    /// Waits for an element that matches a CSS selector, scrolls to it, and returns a reference to it.
+    fn find(&self, selector: &str) -> Result<Value> {
+        let script = format!(
+            "const element = document.querySelector({}); element?.scrollIntoView({{block: 'center'}}); return element",
+            json!(selector)
+        );
+        let mut element = Value::Null;
+        eventually(&format!("{selector} exists"), ELEMENT_LIMIT, || {
+            element = self.run(&script).unwrap_or_default();
+            Ok(!element.is_null())
+        })?;
+        Ok(element)
     }
 
     /// Emulates a screen of the given width with a light or dark color scheme.

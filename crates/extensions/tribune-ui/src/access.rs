@@ -23,6 +23,7 @@ use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, cancel_button, copyable, dialog};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
+use crate::submitted_form::SubmittedForm;
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 100;
@@ -36,13 +37,13 @@ pub(crate) fn routes() -> Router<Arc<Site>> {
         .route("/{dc}/access", get(tokens::list))
         .route("/{dc}/access/tokens", get(tokens::list))
         .route("/{dc}/access/tokens/{id}", get(tokens::show).post(tokens::save))
-        .route("/{dc}/access/tokens/{id}/delete", post(|request, body| delete(request, body, "token", "tokens")))
+        .route("/{dc}/access/tokens/{id}/delete", post(|form| delete(form, "token", "tokens")))
         .route("/{dc}/access/policies", get(policies::list))
         .route("/{dc}/access/policies/{id}", get(policies::show).post(policies::save))
-        .route("/{dc}/access/policies/{id}/delete", post(|request, body| delete(request, body, "policy", "policies")))
+        .route("/{dc}/access/policies/{id}/delete", post(|form| delete(form, "policy", "policies")))
         .route("/{dc}/access/roles", get(roles::list))
         .route("/{dc}/access/roles/{id}", get(roles::show).post(roles::save))
-        .route("/{dc}/access/roles/{id}/delete", post(|request, body| delete(request, body, "role", "roles")))
+        .route("/{dc}/access/roles/{id}/delete", post(|form| delete(form, "role", "roles")))
         .route("/{dc}/access/check", get(explain::show))
 }
 
@@ -202,9 +203,8 @@ fn require_unchanged(fields: &QueryParameters, current_hash: &str) -> Result<(),
     Err(ApiFailure::new(StatusCode::CONFLICT, text))
 }
 
-async fn delete(request: PageRequest, body: Bytes, kind: &str, section: &str) -> Response {
+async fn delete(SubmittedForm { request, .. }: SubmittedForm, kind: &str, section: &str) -> Response {
     let done = async {
-        request.form_token.accept(&body)?;
         request.api.call(Method::DELETE, object_path(&request, kind), Bytes::new()).await?;
         Ok(request.link(&["access", section]))
     };

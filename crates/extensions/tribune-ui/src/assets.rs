@@ -10,8 +10,18 @@ use http::{HeaderMap, StatusCode};
 
 use crate::page_request::compress;
 
-const STYLE: &str = include_str!("assets/style.css");
-const SCRIPT: &str = include_str!("assets/live.js");
+/// The stylesheets as one file. A later rule overrides an earlier one.
+const STYLE: &str = concat!(
+    include_str!("assets/style.css"),
+    include_str!("assets/editor.css"),
+    include_str!("assets/tables.css"),
+    include_str!("assets/history.css"),
+    include_str!("assets/keys.css"),
+    include_str!("assets/federation.css"),
+    include_str!("assets/narrow.css"),
+);
+/// The scripts as one file. They share nothing but the page.
+const SCRIPT: &str = concat!(include_str!("assets/live.js"), include_str!("assets/shortcuts.js"));
 const ICON: &str = include_str!("assets/icon.svg");
 
 /// A hash of all assets, which lets browsers cache them indefinitely.
@@ -29,7 +39,7 @@ pub(crate) fn asset_path(name: &str) -> String {
 pub(crate) async fn get_asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
     let (kind, text) = match name.as_str() {
         "style.css" => ("text/css; charset=utf-8", STYLE),
-        "live.js" => ("text/javascript; charset=utf-8", SCRIPT),
+        "script.js" => ("text/javascript; charset=utf-8", SCRIPT),
         "icon.svg" => ("image/svg+xml", ICON),
         _ => return StatusCode::NOT_FOUND.into_response(),
     };

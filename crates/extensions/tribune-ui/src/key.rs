@@ -1,5 +1,6 @@
 //! The key page: the value, its lock holder, and its changes with their authors.
 
+pub(crate) mod actions;
 pub(crate) mod edit;
 pub(crate) mod replication;
 

@@ -1,7 +1,10 @@
 //! The KV browser: folder listings, search, export and import.
 
+use std::sync::Arc;
+
+use axum::Router;
 use axum::response::Response;
-use bytes::Bytes;
+use axum::routing::{get, post};
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
 use maud::{Markup, html};
@@ -11,16 +14,28 @@ use tribune_api::query_parameters::PercentEncoded;
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, cancel_button, copyable, counted, dialog, shell_word};
-use crate::key;
 use crate::key::replication::{copy_notice, find_copy};
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
 use crate::session::Reader;
+use crate::submitted_form::SubmittedForm;
+use crate::{Site, key};
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 200;
 /// Maximum number of operations that the API accepts in one transaction.
 const TRANSACTION_OPERATIONS_MAX: usize = 64;
+
+pub(crate) fn routes() -> Router<Arc<Site>> {
+    Router::new()
+        .route("/{dc}/kv", get(show))
+        .route("/{dc}/kv/{*name}", get(show))
+        .route("/{dc}/kv-open", post(open))
+        .route("/{dc}/kv-copy/{*name}", post(key::actions::copy))
+        .route("/{dc}/kv-delete/{*name}", post(key::actions::delete))
+        .route("/{dc}/kv-export", get(export))
+        .route("/{dc}/kv-import", post(import))
+}
 
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
 pub(crate) async fn show(request: PageRequest) -> Response {
@@ -177,14 +192,9 @@ async fn actions(request: &PageRequest, prefix: &str, names: &[String], is_copy:
 }
 
 /// Redirects to the edit page for a new key.
-pub(crate) async fn open(request: PageRequest, body: Bytes) -> Response {
-    match request.form_token.accept(&body) {
-        Ok(fields) => {
-            let name = format!("{}{}", fields.get("prefix").unwrap_or(""), fields.get("name").unwrap_or("").trim());
-            see_other(&format!("{}?edit", request.link_below("kv", name.trim_start_matches('/'))))
-        }
-        Err(failure) => request.respond(Err(failure)).await,
-    }
+pub(crate) async fn open(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
+    let name = format!("{}{}", fields.get("prefix").unwrap_or(""), fields.get("name").unwrap_or("").trim());
+    see_other(&format!("{}?edit", request.link_below("kv", name.trim_start_matches('/'))))
 }
 
 /// Exports all keys under a prefix as a JSON file.
@@ -203,9 +213,8 @@ pub(crate) async fn export(request: PageRequest) -> Response {
 }
 
 /// Imports previously exported keys.
-pub(crate) async fn import(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn import(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let done = async {
-        let fields = request.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();
         let pairs = tribune_api::kv_import::parse_import(text).map_err(|error| ApiFailure {
             status: StatusCode::BAD_REQUEST,

@@ -153,7 +153,7 @@ pub(crate) fn document(request: &PageRequest, content: &Content, context: &Layou
                 title { (content.title) " · " (request.api.datacenter) " · Tribune" }
                 link rel="icon" href={ (base) (asset_path("icon.svg")) };
                 link rel="stylesheet" href={ (base) (asset_path("style.css")) };
-                script src={ (base) (asset_path("live.js")) } defer {}
+                script src={ (base) (asset_path("script.js")) } defer {}
             }
             body.stale[is_stale] data-now=(Timestamp::now()) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
                 a.skip href="#main" { "Skip to content" }

@@ -10,6 +10,7 @@
 //! Each page has its own module. Read the modules in this order.
 
 mod api;
+mod config;
 mod duration_text;
 mod permissions;
 
@@ -18,6 +19,7 @@ mod login_sessions;
 mod page_request;
 mod render_limit;
 mod session;
+mod submitted_form;
 
 mod components;
 mod difference;
@@ -49,9 +51,7 @@ mod access;
 mod search;
 mod servers;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{get, post};
@@ -60,31 +60,9 @@ use tribune_api::in_process::InProcessAgent;
 
 use crate::api::Api;
 
+pub use config::Config;
 pub use login_sessions::LoginSessions;
 pub use render_limit::ReaderAddress;
-
-/// The agent settings that the web UI needs.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// The path at which the UI is served, with a leading and a trailing slash (`ui_config.content_path`).
-    pub content_path: String,
-    /// The agent's datacenter.
-    pub datacenter: String,
-    /// The agent's node name.
-    pub node: String,
-    /// The DNS domain, without leading or trailing dots.
-    pub dns_domain: String,
-    /// An address on which the agent serves DNS, if one is known.
-    pub dns_address: Option<SocketAddr>,
-    /// An address on which the agent serves plain HTTP, if one is known.
-    pub http_address: Option<SocketAddr>,
-    /// Whether DNS omits instances in the warning state (`dns_config.only_passing`).
-    pub dns_only_passing: bool,
-    /// The sessions of logged-in users.
-    pub sessions: LoginSessions,
-    /// Lifetime of a login session (`ui_config.session_ttl`).
-    pub session_ttl: Duration,
-}
 
 /// State shared by all pages.
 #[derive(Debug)]
@@ -133,14 +111,8 @@ pub fn router(agent: InProcessAgent, config: Config) -> Router {
         .route("/{dc}/nodes/{name}", get(node::show))
         .route("/{dc}/nodes/{name}/remove", post(node::remove))
         .route("/{dc}/nodes/{name}/{tab}", get(page_request::redirect_up))
-        .route("/{dc}/kv", get(keys::show))
-        .route("/{dc}/kv/{*name}", get(keys::show))
-        .route("/{dc}/kv-open", post(keys::open))
-        .route("/{dc}/kv-save/{*name}", post(key::edit::save))
-        .route("/{dc}/kv-copy/{*name}", post(key::edit::copy))
-        .route("/{dc}/kv-delete/{*name}", post(key::edit::delete))
-        .route("/{dc}/kv-export", get(keys::export))
-        .route("/{dc}/kv-import", post(keys::import))
+        .merge(keys::routes())
+        .merge(key::edit::routes())
         .route("/{dc}/history", get(history::show))
         .route("/{dc}/servers", get(servers::show))
         .route("/{dc}/sessions", get(locks::show))

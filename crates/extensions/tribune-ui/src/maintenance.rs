@@ -15,6 +15,7 @@ use crate::health::{HealthCheckExt, HealthEntryExt};
 use crate::layout::{Content, Tab};
 use crate::node::NodeDetails;
 use crate::page_request::{PageRequest, see_other, with_parameters};
+use crate::submitted_form::SubmittedForm;
 
 /// A node, or one of its instances.
 struct MaintenanceTarget<'a> {
@@ -132,10 +133,9 @@ async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node:
 }
 
 /// Starts or ends maintenance. The servers pass the change on to the agent that owns the target.
-pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn submit(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let target = MaintenanceTarget::of(&request.query);
     let receipt = async {
-        let fields = request.form_token.accept(&body)?;
         let get = |name| fields.get(name).unwrap_or_default();
         let pairs =
             [("node", target.node), ("service-id", target.id), ("enable", get("enable")), ("reason", get("reason"))];

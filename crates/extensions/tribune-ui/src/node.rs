@@ -16,6 +16,7 @@ use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, RankColumns, c
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::service::{check_list, instance_state};
+use crate::submitted_form::SubmittedForm;
 use crate::timeline::StateTimeline;
 use crate::{federation, history, maintenance};
 
@@ -184,10 +185,9 @@ async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: 
 }
 
 /// Removes a failed node from the gossip pool, which also removes it from the catalog.
-pub(crate) async fn remove(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn remove(SubmittedForm { request, .. }: SubmittedForm) -> Response {
     let name = request.name();
     let done = async {
-        request.form_token.accept(&body)?;
         // The agent's members are those of its own datacenter, where the same name is another host.
         let members: Vec<MemberBody> = if request.api.is_remote {
             Vec::new()

@@ -23,6 +23,7 @@ use crate::health::{
 };
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
+use crate::submitted_form::SubmittedForm;
 use crate::timeline::StateTimeline;
 use crate::{clients, history, maintenance};
 
@@ -209,9 +210,8 @@ fn run_checks(request: &PageRequest, instance: &HealthEntry) -> Markup {
 }
 
 /// Runs the checks of one of this agent's instances immediately.
-pub(crate) async fn run_checks_now(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn run_checks_now(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let done = async {
-        let fields = request.form_token.accept(&body)?;
         let id = fields.get("id").unwrap_or_default();
         let checks = request.api.get::<HashMap<String, HealthCheck>>(ApiTarget::new("/v1/agent/checks")).await?.value;
         for check in checks.values().filter(|check| check.service_id == id) {

@@ -5,7 +5,6 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use maud::{Markup, html};
@@ -19,6 +18,7 @@ use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
 use crate::login_sessions::LoginSession;
 use crate::page_request::{PageRequest, see_other};
+use crate::submitted_form::{RejectedForm, SubmittedForm};
 use crate::{Config, Site};
 
 /// Name of the hidden field that carries the CSRF token.
@@ -53,16 +53,9 @@ impl FormToken {
         html! { input type="hidden" name=(FORM_FIELD) value=(self.0); }
     }
 
-    /// Parses a submitted form. Fails with 409 if its CSRF token does not match.
-    pub(crate) fn accept(&self, body: &Bytes) -> Result<QueryParameters, ApiFailure> {
-        let text = str::from_utf8(body).unwrap_or_default();
-        let fields =
-            QueryParameters::parse(text).map_err(|error| ApiFailure::new(StatusCode::BAD_REQUEST, error.message))?;
-        if fields.get(FORM_FIELD) == Some(self.0.as_str()) {
-            return Ok(fields);
-        }
-        let text = "this form has expired: reload the page and try again".to_owned();
-        Err(ApiFailure { status: StatusCode::CONFLICT, text })
+    /// Returns whether a submitted form carries this token.
+    pub(crate) fn is_in(&self, fields: &QueryParameters) -> bool {
+        fields.get(FORM_FIELD) == Some(self.0.as_str())
     }
 }
 
@@ -150,11 +143,7 @@ fn login_form(request: &PageRequest, own: Option<TokenEntry>, error: Option<&str
     }
 }
 
-pub(crate) async fn log_in(request: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
-    let fields = match request.form_token.accept(&body) {
-        Ok(fields) => fields,
-        Err(failure) => return request.respond(Err(failure)).await,
-    };
+pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let secret = fields.get("token").unwrap_or_default().trim();
     let cookie = match start_session(&request, &headers, secret).await {
         Ok(cookie) => cookie,
@@ -196,14 +185,17 @@ async fn start_session(request: &PageRequest, headers: &HeaderMap, secret: &str)
     })
 }
 
-pub(crate) async fn log_out(request: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
-    let base = &request.site.config.content_path;
-    let Some(login) = &request.api.login else { return see_other(base) };
-    if let Err(failure) = request.form_token.accept(&body) {
-        return (failure.status, failure.text).into_response();
+pub(crate) async fn log_out(headers: HeaderMap, form: Result<SubmittedForm, RejectedForm>) -> Response {
+    let request = match form {
+        Ok(form) => form.request,
+        // The form has expired together with the login, so the user has what they wanted.
+        Err(rejected) if rejected.request.api.login.is_none() => rejected.request,
+        Err(rejected) => return rejected.into_response(),
+    };
+    if let Some(login) = &request.api.login {
+        login.end();
     }
-    login.end();
-    redirect_with_cookie(&request.site, base, &headers, "", "; Max-Age=0")
+    redirect_with_cookie(&request.site, &request.site.config.content_path, &headers, "", "; Max-Age=0")
 }
 
 fn redirect_with_cookie(site: &Site, to: &str, headers: &HeaderMap, value: &str, more: &str) -> Response {
@@ -234,8 +226,9 @@ mod tests {
         };
         let readers = [log_in(), log_in(), None];
         for (sender, owner) in (0..3).flat_map(|sender| (0..3).map(move |owner| (sender, owner))) {
-            let form = Bytes::from(format!("{FORM_FIELD}={}&a=b", secret.token_for(readers[owner].as_ref()).0));
-            assert_eq!(secret.token_for(readers[sender].as_ref()).accept(&form).is_ok(), sender == owner);
+            let form = format!("{FORM_FIELD}={}&a=b", secret.token_for(readers[owner].as_ref()).0);
+            let form = QueryParameters::parse(&form).unwrap();
+            assert_eq!(secret.token_for(readers[sender].as_ref()).is_in(&form), sender == owner);
         }
     }
 }

@@ -3,7 +3,6 @@
 //! No page has to take part: until the user agrees, every request for that datacenter withholds the token.
 
 use axum::response::Response;
-use bytes::Bytes;
 use http::StatusCode;
 use maud::{Markup, html};
 
@@ -12,6 +11,7 @@ use crate::federation::FederationState;
 use crate::layout::{Content, LayoutContext};
 use crate::page_request::PageRequest;
 use crate::session::{Reader, return_link};
+use crate::submitted_form::SubmittedForm;
 
 /// Says what a page about another datacenter lacks without the token, and offers to send it if that would help.
 pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
@@ -45,9 +45,8 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
 }
 
 /// Lets the datacenter receive the token for the rest of the login session.
-pub(crate) async fn confirm(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn confirm(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let confirmed = async {
-        let fields = request.form_token.accept(&body)?;
         let name = &request.api.datacenter;
         // This also limits the number of names in a session.
         if FederationState::load(&request).await.datacenter(name).is_none() {

@@ -1,5 +1,11 @@
 //! Web UI behavior that can only be tested in a real browser.
 
+mod editing;
+mod facts;
+mod finding;
+mod forms;
+mod keys;
+mod outages;
 mod tasks;
 
 use std::fmt::Write;

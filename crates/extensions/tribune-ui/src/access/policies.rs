@@ -1,7 +1,6 @@
 //! The policy pages. A change is reviewed before it is saved: its diff, the linter's warnings, and the tokens it affects.
 
 use axum::response::Response;
-use bytes::Bytes;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -15,6 +14,7 @@ use crate::components::{Condition, Pages, panel};
 use crate::difference::difference;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
+use crate::submitted_form::SubmittedForm;
 
 /// The permissions that one token would gain and lose.
 #[derive(Debug, Default, Deserialize)]
@@ -127,10 +127,9 @@ fn form(request: &PageRequest, policy: &PolicyEntry, error: Option<&ApiFailure>)
 }
 
 /// Shows the review of a change, or saves it once the user has confirmed.
-pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
-    let loaded = async { Ok((request.form_token.accept(&body)?, load(&request).await?)) };
-    let (fields, current) = match loaded.await {
-        Ok(loaded) => loaded,
+pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
+    let current = match load(&request).await {
+        Ok(current) => current,
         Err(failure) => return respond(&request, Err(failure)).await,
     };
 

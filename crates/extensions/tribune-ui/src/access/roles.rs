@@ -1,7 +1,6 @@
 //! The role pages.
 
 use axum::response::Response;
-use bytes::Bytes;
 use http::Method;
 use maud::html;
 use serde_json::json;
@@ -13,6 +12,7 @@ use crate::api::{ApiFailure, ApiTarget};
 use crate::components::Pages;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
+use crate::submitted_form::SubmittedForm;
 
 pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
@@ -81,9 +81,8 @@ async fn form(request: &PageRequest, role: &RoleEntry, error: Option<&ApiFailure
     Ok(object_page(request, "roles", &title, html! {}, object_form(request, "roles", &role.hash, error, fields)))
 }
 
-pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
+pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let done = async {
-        let fields = request.form_token.accept(&body)?;
         let current = load(&request).await?;
         let name = field(&fields, "name");
         let description = description_field(&fields, &current.description);

@@ -1,7 +1,6 @@
 //! The token pages. A secret is shown once, in the response to the form that creates it, and never again.
 
 use axum::response::Response;
-use bytes::Bytes;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -18,6 +17,7 @@ use crate::duration_text::{duration_text, elapsed};
 use crate::history;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
+use crate::submitted_form::SubmittedForm;
 
 /// The lifetimes on offer for a new token.
 const LIFETIMES: [(&str, &str); 5] =
@@ -180,9 +180,8 @@ async fn form(
     Ok(object_page(request, "tokens", &title, html! {}, object_form(request, "tokens", &token.hash, error, fields)))
 }
 
-pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
+pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let done = async {
-        let fields = request.form_token.accept(&body)?;
         let current = load(&request).await?.token;
         let is_new = request.name() == NEW;
         let token = TokenEntry {

@@ -1,22 +1,28 @@
 //! Changes to a key. Each is a check-and-set, so that it never overwrites a change that the user has not seen.
 
+use std::sync::Arc;
+
+use axum::Router;
 use axum::response::Response;
+use axum::routing::post;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
-use serde_json::json;
-use tribune_api::acl::is_permission_denied;
 use tribune_api::kv::KvPair;
 
 use super::{find, last_part, path};
+use crate::Site;
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::Condition;
 use crate::difference::difference;
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
+use crate::submitted_form::SubmittedForm;
+
+pub(crate) fn routes() -> Router<Arc<Site>> {
+    Router::new().route("/{dc}/kv-save/{*name}", post(save))
+}
 
 /// Renders the editor.
 pub(super) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
@@ -60,10 +66,9 @@ fn page(request: &PageRequest, name: &str, action: &str, body: &Markup) -> Conte
 }
 
 /// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
-pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let name = request.name();
     let done = async {
-        let fields = request.form_token.accept(&body)?;
         // Browsers submit line breaks as CRLF, so an exact value travels in base64.
         let line_break = if fields.has_flag("crlf") { "\r\n" } else { "\n" };
         let input = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
@@ -140,53 +145,6 @@ fn json_error(name: &str, old: &[u8], new: &[u8]) -> Option<String> {
     let was_json = matches!(old.trim_ascii_start().first(), Some(b'{' | b'[')) && parse(old).is_ok();
     let is_expected = was_json || name.ends_with(".json") || new.trim_ascii_start().starts_with(b"{");
     parse(new).err().filter(|_| is_expected).map(|error| error.to_string())
-}
-
-pub(crate) async fn delete(request: PageRequest, body: Bytes) -> Response {
-    let name = request.name();
-    let done = async {
-        let fields = request.form_token.accept(&body)?;
-        let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", fields.get("index").unwrap_or_default());
-        if request.api.call(Method::DELETE, path, Bytes::new()).await?.text() != "true" {
-            return Err(modified_concurrently());
-        }
-        Ok(request.link_below("kv", &name[..name.rfind('/').map_or(0, |at| at + 1)]))
-    };
-    request.redirect(done.await).await
-}
-
-/// Copies the value to another key. A rename also deletes the original.
-pub(crate) async fn copy(request: PageRequest, body: Bytes) -> Response {
-    let name = request.name();
-    let done = async {
-        let fields = request.form_token.accept(&body)?;
-        let to = fields.get("to").unwrap_or_default().trim().trim_start_matches('/');
-        // A transaction accepts such names, but `/v1/kv` would redirect them to another key.
-        if to.split('/').any(|part| ["", ".", ".."].contains(&part)) {
-            let text = format!("{to:?} is not a valid name: no part between slashes may be empty, \".\" or \"..\"");
-            return Err(ApiFailure::new(StatusCode::BAD_REQUEST, text));
-        }
-
-        let entry = find(&request, name).await?.ok_or_else(modified_concurrently)?;
-        // Index 0 only creates the key, so a typo cannot overwrite an existing one.
-        let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
-            "Value": STANDARD.encode(&entry.value), "Flags": entry.flags}})];
-        if fields.get("do") == Some("rename") {
-            operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
-        }
-
-        match request.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
-            Err(failure) if failure.status == StatusCode::CONFLICT && !is_permission_denied(&failure.text) => Err(
-                ApiFailure::new(failure.status, format!("{to} already exists, or {name} was modified concurrently")),
-            ),
-            written => written.map(|_| request.link_below("kv", to)),
-        }
-    };
-    request.redirect(done.await).await
-}
-
-fn modified_concurrently() -> ApiFailure {
-    ApiFailure::new(StatusCode::CONFLICT, "the key was modified concurrently: reload it and try again")
 }
 
 #[cfg(test)]

@@ -249,7 +249,7 @@ async fn untrusted_text_is_escaped() {
             );
             assert!(page.text.contains("&lt;script&gt;"), "{path} does not show the escaped text");
 
-            let own_script = "<script src=\"/ui/assets/live.js?v=";
+            let own_script = "<script src=\"/ui/assets/script.js?v=";
             assert_eq!(
                 page.text.matches("<script").count(),
                 page.text.matches(own_script).count(),

@@ -1,0 +1,1 @@
+//! The editors of keys and policies save what the user sees.

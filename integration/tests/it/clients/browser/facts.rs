@@ -1,0 +1,1 @@
+//! Discovery, failover and the notices about an outage are true.

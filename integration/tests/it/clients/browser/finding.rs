@@ -1,0 +1,1 @@
+//! Instances can be found, and tables show every column.

@@ -1,0 +1,1 @@
+//! Forms survive an expired login, a restart and a double click, and errors say what to do.

@@ -1,0 +1,1 @@
+//! Importing, renaming and deleting keys.

@@ -1,0 +1,1 @@
+//! Pages stay current in an incident, and count from the outage.
