@@ -1,13 +1,12 @@
-//! The layout shared by all pages: header, navigation and error pages.
+//! The layout shared by all pages: header and navigation.
+
+pub(crate) mod error_page;
 
 use std::time::Duration;
 
-use axum::response::Response;
-use http::StatusCode;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 
-use crate::api::ApiFailure;
 use crate::assets::asset_path;
 use crate::federation::FederationState;
 use crate::freshness::{self, DataFreshness};
@@ -289,42 +288,4 @@ pub(crate) async fn unreadable(request: &PageRequest) -> Option<Markup> {
 
 fn login_button(request: &PageRequest) -> Markup {
     html! { p { a.button.primary href=(request.login_link()) { "Log in" } } }
-}
-
-/// Renders an error page that states the problem and the next step.
-pub(crate) fn failure(request: &PageRequest, failure: &ApiFailure, is_cut_off: bool) -> Content {
-    let is_transient = failure.status.is_server_error() && !request.is_submission;
-    let (title, advice) = match failure.status {
-        StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if request.api.token.is_none() => {
-            (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
-        }
-        StatusCode::FORBIDDEN if request.api.withholds_token() => {
-            ("Access denied", "Your token has not been sent to this datacenter, or lacks the required permission.")
-        }
-        StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => {
-            ("Access denied", "Log in with a token that has the required permission.")
-        }
-        StatusCode::NOT_FOUND => ("Not found", "It may have been removed, or it may be in another datacenter."),
-        _ if is_transient && is_cut_off => {
-            ("No cached data", "This agent has no copy of this page. It loads as soon as the datacenter is back.")
-        }
-        _ if is_transient => ("Temporarily unavailable", "This page retries automatically."),
-        status if status.is_server_error() => ("Request failed", "Check whether it took effect before you try again."),
-        _ => ("Request failed", "Go back and try again."),
-    };
-    let is_refused = matches!(failure.status, StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED);
-
-    let body = html! {
-        section.empty data-retry=[is_transient.then_some("")] {
-            h1 { (title) }
-            p { (advice) }
-            p.muted { code { (failure.text) } }
-            @if is_refused { (login_button(request)) }
-        }
-    };
-    Content::new(Tab::None, title, body)
-}
-
-pub(crate) async fn not_found(request: PageRequest) -> Response {
-    request.respond(Err(ApiFailure::new(StatusCode::NOT_FOUND, "page not found"))).await
 }

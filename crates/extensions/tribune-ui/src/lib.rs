@@ -97,6 +97,7 @@ pub fn router(agent: InProcessAgent, config: Config) -> Router {
     let pages = Router::new()
         .route("/assets/{name}", get(assets::get_asset))
         .route("/login", get(session::show_login).post(session::log_in))
+        .route("/login/resume", get(session::resume::check).post(session::resume::log_in))
         .route("/logout", post(session::log_out))
         .route("/{dc}", get(overview::show))
         .route("/{dc}/send-token", post(token_consent::confirm))
@@ -119,7 +120,7 @@ pub fn router(agent: InProcessAgent, config: Config) -> Router {
         .route("/{dc}/queries", get(queries::show))
         .merge(access::routes())
         .route("/{dc}/search", get(search::show))
-        .fallback(layout::not_found)
+        .fallback(layout::error_page::not_found)
         .with_state(site.clone());
     Router::new().route(&base, get(overview::redirect_home)).with_state(site).nest(base.trim_end_matches('/'), pages)
 }

@@ -18,7 +18,6 @@ use jiff::Timestamp;
 use maud::html;
 use tribune_api::QueryParameters;
 use tribune_api::agent::MemberBody;
-use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
 
 use crate::Site;
@@ -70,7 +69,6 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
         let datacenter = named.iter().find(|(key, _)| key == "dc").map(|(_, value)| value.clone());
         let reader = parts.extensions.get::<ReaderAddress>().copied().unwrap_or_default();
         let (login, token) = session::find_login(site, &parts.headers, reader.0).unzip();
-        let form_token = site.form_secret.token_for(login.as_ref());
 
         let api = ApiSession {
             reader,
@@ -83,6 +81,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
             datacenter: datacenter.unwrap_or_else(|| site.config.datacenter.clone()),
         };
 
+        let form_token = FormToken::new(site, &api);
         let query = parts.uri.query().and_then(|query| QueryParameters::parse(query).ok()).unwrap_or_default();
         let known = parts.headers.get(VERSION).and_then(|value| Some(value.to_str().ok()?.to_owned()));
         Ok(Self {
@@ -205,12 +204,18 @@ impl PageRequest {
 
     /// Builds the response: the page, 204 if the browser's version is current, or an error page.
     pub(crate) async fn respond(&self, content: Result<Content, ApiFailure>) -> Response {
+        match content {
+            Ok(content) => self.respond_with(StatusCode::OK, content).await,
+            Err(failure) => {
+                let (status, content) = layout::error_page::explain(self, &failure).await;
+                self.respond_with(status, content).await
+            }
+        }
+    }
+
+    /// Builds the response from content that may be an error page.
+    pub(crate) async fn respond_with(&self, status: StatusCode, mut content: Content) -> Response {
         let federation = FederationState::load(self).await;
-        let is_cut_off = federation.datacenter(&self.api.datacenter).is_some_and(DatacenterBody::is_cut_off);
-        let (status, mut content) = match content {
-            Ok(content) => (StatusCode::OK, content),
-            Err(failure) => (failure.status, layout::failure(self, &failure, is_cut_off)),
-        };
         let is_about_own = !self.api.is_remote || content.tab.is_about_all();
         let freshness = match content.freshness {
             Some(freshness) => freshness,

@@ -1,5 +1,7 @@
 //! Logging in and out, the session cookie, and the token that protects forms against cross-site request forgery.
 
+pub(crate) mod resume;
+
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -22,7 +24,7 @@ use crate::submitted_form::{RejectedForm, SubmittedForm};
 use crate::{Config, Site};
 
 /// Name of the hidden field that carries the CSRF token.
-const FORM_FIELD: &str = "form_token";
+pub(crate) const FORM_FIELD: &str = "form_token";
 
 /// A per-process secret from which CSRF tokens are derived.
 #[derive(Debug, Default)]
@@ -31,7 +33,11 @@ pub(crate) struct FormSecret(RandomState);
 /// A session's CSRF token. Other sites can submit forms but cannot read the token from our pages, and one session's
 /// token reveals nothing about another's.
 #[derive(Clone)]
-pub(crate) struct FormToken(String);
+pub(crate) struct FormToken {
+    value: String,
+    /// Where the browser checks, before it submits a form, that the user still has the same access.
+    resume_link: String,
+}
 
 impl fmt::Debug for FormToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -41,21 +47,31 @@ impl fmt::Debug for FormToken {
 
 impl FormSecret {
     /// Returns the CSRF token for a session, or the one for anonymous users.
-    pub(crate) fn token_for(&self, login: Option<&LoginSession>) -> FormToken {
+    fn value_for(&self, login: Option<&LoginSession>) -> String {
         let part = |number: u8| self.0.hash_one((number, login.map(|login| login.id)));
-        FormToken(format!("{:016x}{:016x}", part(0), part(1)))
+        format!("{:016x}{:016x}", part(0), part(1))
     }
 }
 
 impl FormToken {
+    /// Returns the token of the user for whom `api` acts.
+    pub(crate) fn new(site: &Site, api: &ApiSession) -> Self {
+        Self { value: site.form_secret.value_for(api.login.as_ref()), resume_link: resume::link(site, api) }
+    }
+
     /// Renders the hidden form field.
     pub(crate) fn field(&self) -> Markup {
-        html! { input type="hidden" name=(FORM_FIELD) value=(self.0); }
+        html! { input type="hidden" name=(FORM_FIELD) value=(self.value) data-resume=(self.resume_link); }
+    }
+
+    /// Renders the hidden field of a form that needs no login.
+    fn field_for_anybody(&self, site: &Site) -> Markup {
+        Self { value: self.value.clone(), resume_link: resume::link_for_anybody(site) }.field()
     }
 
     /// Returns whether a submitted form carries this token.
     pub(crate) fn is_in(&self, fields: &QueryParameters) -> bool {
-        fields.get(FORM_FIELD) == Some(self.0.as_str())
+        fields.get(FORM_FIELD) == Some(self.value.as_str())
     }
 }
 
@@ -107,50 +123,73 @@ impl Reader {
 }
 
 pub(crate) async fn show_login(request: PageRequest) -> Response {
-    let own = if request.api.token.is_some() {
-        request.api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await.ok()
-    } else {
-        None
-    };
-    request.respond(Ok(Content::new(Tab::None, "Log in", login_form(&request, own.map(|it| it.value), None)))).await
+    login_page(&request, request.query.get("from"), None).await
 }
 
-fn login_form(request: &PageRequest, own: Option<TokenEntry>, error: Option<&str>) -> Markup {
+/// Responds with the login form, which leads to the page `from`. A user who is logged in can also log out there.
+async fn login_page(request: &PageRequest, from: Option<&str>, error: Option<&str>) -> Response {
+    let mut own = None;
+    if request.api.token.is_some() {
+        own = request.api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await.ok();
+    }
     let base = &request.site.config.content_path;
-    html! {
+    let form_token = request.form_token.field_for_anybody(&request.site);
+
+    let body = html! {
         section.empty.panel.form {
             @if let Some(own) = own {
                 h1 { "Logged in" }
-                p { strong { (own.description) } " " code { (own.accessor_id) } }
+                p { strong { (own.value.description) } " " code { (own.value.accessor_id) } }
                 form method="post" action={ (base) "logout" } {
-                    (request.form_token.field())
+                    (form_token)
                     div.buttons { button { "Log out" } }
                 }
+                h2 { "Log in with another token" }
             } @else {
                 h1 { "Log in" }
-                p { "You will see what the token can read. The session expires after " (duration_text(request.site.config.session_ttl)) ", or when you close the browser." }
-                form method="post" action={ (base) "login" } {
-                    (request.form_token.field())
-                    input type="hidden" name="from" value=[request.query.get("from")];
-                    label { "Token secret ID"
-                        input type="password" name="token" autocomplete="off" required autofocus;
-                    }
-                    @if let Some(error) = error { p.bad role="alert" { (error) } }
-                    div.buttons { button.primary { "Log in" } }
-                }
+            }
+            p { "You will see what the token can read. The session expires after " (duration_text(request.site.config.session_ttl)) ", or when you close the browser." }
+            form method="post" action={ (base) "login" } {
+                (form_token)
+                input type="hidden" name="from" value=[from];
+                (secret_field(error))
+                div.buttons { button.primary { "Log in" } }
             }
         }
+    };
+    request.respond(Ok(Content::new(Tab::None, "Log in", body))).await
+}
+
+fn secret_field(error: Option<&str>) -> Markup {
+    html! {
+        label { "Token secret ID" input type="password" name="token" autocomplete="off" required autofocus; }
+        @if let Some(error) = error { p.bad role="alert" { (error) } }
     }
 }
 
-pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
+pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { mut request, fields, .. }: SubmittedForm) -> Response {
+    match replace_login(&mut request, &headers, &fields).await {
+        Ok(cookie) => {
+            let mut response = see_other(return_link(&request.site, &fields));
+            set_cookie(&mut response, &request.site, &headers, &cookie, "");
+            response
+        }
+        Err(failure) => login_page(&request, fields.get("from"), Some(&failure.text)).await,
+    }
+}
+
+/// Logs in with the secret in a form, and returns the value of the new cookie. `request` then acts for the new login.
+async fn replace_login(
+    request: &mut PageRequest,
+    headers: &HeaderMap,
+    fields: &QueryParameters,
+) -> Result<String, ApiFailure> {
     let secret = fields.get("token").unwrap_or_default().trim();
-    let cookie = match start_session(&request, &headers, secret).await {
+    let cookie = match start_session(request, headers, secret).await {
         Ok(cookie) => cookie,
         Err(failure) => {
             metrics::counter!("tribune.ui.logins_refused").increment(1);
-            let form = login_form(&request, None, Some(&failure.text));
-            return request.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
+            return Err(explain_refusal(failure, &request.site.config.datacenter));
         }
     };
 
@@ -158,8 +197,22 @@ pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { request, fields, 
     if let Some(previous) = &request.api.login {
         previous.end();
     }
+    (request.api.login, request.api.token) = request.site.config.sessions.open(&cookie, request.api.reader.0).unzip();
+    request.form_token = FormToken::new(&request.site, &request.api);
+    Ok(cookie)
+}
 
-    redirect_with_cookie(&request.site, return_link(&request.site, &fields), &headers, &cookie, "")
+/// Replaces the API's reason for a failed login with one that says what to do.
+fn explain_refusal(failure: ApiFailure, datacenter: &str) -> ApiFailure {
+    let text = match failure.status {
+        StatusCode::FORBIDDEN => format!(
+            "{datacenter} accepts no token with this secret. Check that you have pasted the secret ID and not the \
+             accessor ID, and that the token has not expired or been deleted."
+        ),
+        StatusCode::UNAUTHORIZED => format!("ACLs are disabled in {datacenter}, so no login is needed."),
+        _ => format!("The token could not be checked, so try again in a moment. The reason: {failure}"),
+    };
+    ApiFailure::new(failure.status, text)
 }
 
 /// Returns the page that a form came from, or the start page unless that is a page of this UI.
@@ -195,21 +248,21 @@ pub(crate) async fn log_out(headers: HeaderMap, form: Result<SubmittedForm, Reje
     if let Some(login) = &request.api.login {
         login.end();
     }
-    redirect_with_cookie(&request.site, &request.site.config.content_path, &headers, "", "; Max-Age=0")
+    let mut response = see_other(&request.site.config.content_path);
+    set_cookie(&mut response, &request.site, &headers, "", "; Max-Age=0");
+    response
 }
 
-fn redirect_with_cookie(site: &Site, to: &str, headers: &HeaderMap, value: &str, more: &str) -> Response {
+fn set_cookie(response: &mut Response, site: &Site, headers: &HeaderMap, value: &str, more: &str) {
     let base = &site.config.content_path;
     // Browsers send the page's origin with a form submission.
     let is_secure = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let secure_flag = if is_secure { "; Secure" } else { "" };
     let cookie = format!("{}={value}; Path={base}; HttpOnly; SameSite=Strict{secure_flag}{more}", site.cookie_name);
-    let mut response = see_other(to);
     if let Ok(mut cookie) = HeaderValue::from_str(&cookie) {
         cookie.set_sensitive(true);
         response.headers_mut().insert(SET_COOKIE, cookie);
     }
-    response
 }
 
 #[cfg(test)]
@@ -226,9 +279,8 @@ mod tests {
         };
         let readers = [log_in(), log_in(), None];
         for (sender, owner) in (0..3).flat_map(|sender| (0..3).map(move |owner| (sender, owner))) {
-            let form = format!("{FORM_FIELD}={}&a=b", secret.token_for(readers[owner].as_ref()).0);
-            let form = QueryParameters::parse(&form).unwrap();
-            assert_eq!(secret.token_for(readers[sender].as_ref()).is_in(&form), sender == owner);
+            let [sent, expected] = [sender, owner].map(|reader| secret.value_for(readers[reader].as_ref()));
+            assert_eq!(sent == expected, sender == owner);
         }
     }
 }

@@ -11,11 +11,13 @@ use futures::stream;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use multer::Multipart;
+use tracing::debug;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::PARAMETERS_MAX;
 
 use crate::Site;
 use crate::api::ApiFailure;
+use crate::layout::error_page;
 use crate::page_request::PageRequest;
 use crate::session::Reader;
 
@@ -23,6 +25,9 @@ use crate::session::Reader;
 const FORM_MIB_MAX: usize = 32;
 /// The same for a user who has not logged in although ACLs are enabled. It holds any one value of the default size.
 const ANONYMOUS_FORM_MIB_MAX: usize = 2;
+
+/// The fields whose text a user gets back from an expired form. None of them holds a token.
+const TYPED_FIELDS: [&str; 6] = ["name", "description", "reason", "value", "rules", "keys"];
 
 /// A form with a valid CSRF token. It may be URL-encoded or `multipart/form-data`, which uploads need.
 #[derive(Debug)]
@@ -63,12 +68,15 @@ impl FromRequest<Arc<Site>> for SubmittedForm {
         let content_type = parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let mut form = Self { request, fields: QueryParameters::default(), files: Vec::new() };
 
-        let failure = match form.read(content_type, body).await {
+        let page = match form.read(content_type, body).await {
             Ok(()) if form.request.form_token.is_in(&form.fields) => return Ok(form),
-            Ok(()) => ApiFailure::new(StatusCode::CONFLICT, "this form has expired: reload the page and try again"),
-            Err(failure) => failure,
+            Ok(()) => {
+                debug!("rejecting a form because its CSRF token is not this user's");
+                let content = error_page::expired_form(&form.request, &form.typed_text());
+                form.request.respond_with(StatusCode::CONFLICT, content).await
+            }
+            Err(failure) => form.request.respond(Err(failure)).await,
         };
-        let page = form.request.respond(Err(failure)).await;
         Err(RejectedForm { request: form.request, page })
     }
 }
@@ -78,6 +86,10 @@ impl SubmittedForm {
     #[allow(dead_code, reason = "no form has a file yet")]
     pub(crate) fn file(&self, field: &str) -> Option<&Bytes> {
         self.files.iter().find(|file| file.field == field).map(|file| &file.contents)
+    }
+
+    fn typed_text(&self) -> Vec<&str> {
+        TYPED_FIELDS.iter().filter_map(|name| self.fields.get_non_empty(name)).collect()
     }
 
     async fn read(&mut self, content_type: &str, body: Body) -> Result<(), ApiFailure> {

@@ -4,10 +4,12 @@ use axum::response::Response;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use maud::{Markup, html};
+use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use serde_json::json;
+use tracing::debug;
 use tribune_api::QueryParameters;
-use tribune_api::acl::{ExpandedTokenEntry, TokenEntry};
+use tribune_api::acl::{ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
 
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
 use super::{description_field, grants, read, read_object, require_unchanged, respond, wants_form};
@@ -17,6 +19,7 @@ use crate::duration_text::{duration_text, elapsed};
 use crate::history;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
+use crate::session::FORM_FIELD;
 use crate::submitted_form::SubmittedForm;
 
 /// The lifetimes on offer for a new token.
@@ -122,12 +125,29 @@ async fn load(request: &PageRequest) -> Result<ExpandedTokenEntry, ApiFailure> {
         let path = object_path(request, "token").parameter("expanded", "true");
         return read_object(request, path, |expanded: &ExpandedTokenEntry| !expanded.token.local).await;
     }
-    // The form carries the accessor ID, so that submitting it twice does not create two tokens.
+    Ok(ExpandedTokenEntry::default())
+}
+
+/// Returns the random value that tells one form for a new token from another.
+fn new_nonce() -> Result<u128, ApiFailure> {
     let unavailable = |_| ApiFailure::new(StatusCode::INTERNAL_SERVER_ERROR, "failed to generate an ID: try again");
-    let hex = format!("{:032x}", u128::from_le_bytes(generate(&SystemRandom::new()).map_err(unavailable)?.expose()));
-    let accessor_id = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
-    let token = TokenEntry { accessor_id, ..TokenEntry::default() };
-    Ok(ExpandedTokenEntry { token, ..ExpandedTokenEntry::default() })
+    Ok(u128::from_le_bytes(generate(&SystemRandom::new()).map_err(unavailable)?.expose()))
+}
+
+/// Returns the accessor ID of the token that a form creates. It is a hash of the nonce and the input, so that a repeated
+/// submission finds its token, and no form can name another token to learn its secret.
+fn accessor_for(fields: &QueryParameters) -> String {
+    let mut input = fields.clone();
+    input.remove(FORM_FIELD);
+    let hash = digest(&SHA256, input.encode_sorted().as_bytes());
+    let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..32]].join("-")
+}
+
+/// Returns whether the user is logged in with this token.
+async fn is_own(request: &PageRequest, token: &TokenEntry) -> bool {
+    let own = request.own_api().get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await;
+    request.api.login.is_some() && own.is_ok_and(|own| own.value.accessor_id == token.accessor_id)
 }
 
 pub(super) async fn show(request: PageRequest) -> Response {
@@ -135,18 +155,18 @@ pub(super) async fn show(request: PageRequest) -> Response {
         let expanded = load(&request).await?;
         let token = &expanded.token;
         if wants_form(&request).await? {
-            return form(&request, token, "", None).await;
+            return form(&request, token, &QueryParameters::default(), None).await;
         }
 
         let filter = [("author", token.accessor_id.as_str())];
         let changes = history::recent(&request.api, &filter).await;
-        let actions = object_actions(
-            &request,
-            "tokens",
-            !token.local,
-            "Every client that uses this token loses its access at once.",
-        )
-        .await;
+        let consequence = if is_own(&request, token).await {
+            "This is your own token: you are logged in with it, and will be logged out. Every other client that uses \
+             it loses its access too."
+        } else {
+            "Every client that uses this token loses its access at once."
+        };
+        let actions = object_actions(&request, "tokens", !token.local, consequence).await;
 
         let body = html! {
             div.columns {
@@ -162,12 +182,22 @@ pub(super) async fn show(request: PageRequest) -> Response {
 async fn form(
     request: &PageRequest,
     token: &TokenEntry,
-    lifetime: &str,
+    submitted: &QueryParameters,
     error: Option<&ApiFailure>,
 ) -> Result<Content, ApiFailure> {
     let is_new = request.name() == NEW;
+    let lifetime = field(submitted, "lifetime");
+    // A failed submission may have created the token all the same, and the next one then finds it.
+    let nonce = match submitted.get("nonce") {
+        Some(nonce) => nonce.to_owned(),
+        None => new_nonce()?.to_string(),
+    };
     let fields = html! {
-        input type="hidden" name="accessor" value=(token.accessor_id);
+        @if is_new {
+            input type="hidden" name="nonce" value=(nonce);
+        } @else if is_own(request, token).await {
+            p.notice.warn { (Condition::Warning.sign()) "This is your own token. If you remove permissions, you lose them at once." }
+        }
         label { "Description" input name="description" value=(token.description) required[is_new] autofocus placeholder="Who or what uses it; shown in the audit trail"; }
         (grants::form_fields(&token.grants, request, true).await?)
         @if is_new {
@@ -181,35 +211,79 @@ async fn form(
 }
 
 pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
-    let done = async {
-        let current = load(&request).await?.token;
-        let is_new = request.name() == NEW;
-        let token = TokenEntry {
-            accessor_id: if is_new { field(&fields, "accessor") } else { current.accessor_id },
-            description: description_field(&fields, &current.description),
-            grants: grants::from_form(&request, &fields),
-            local: current.local || is_new && fields.has_flag("local"),
-            hash: current.hash,
-            ..TokenEntry::default()
-        };
-        match write(&request, &fields, &token).await {
-            Ok(created) => Ok(is_new.then(|| secret_page(&request, &token, &created.secret_id.unwrap_or_default()))),
-            Err(failure) => form(&request, &token, &field(&fields, "lifetime"), Some(&failure)).await.map(Some),
+    let current = match load(&request).await {
+        Ok(expanded) => expanded.token,
+        Err(failure) => return respond(&request, Err(failure)).await,
+    };
+    let is_new = request.name() == NEW;
+    let token = TokenEntry {
+        accessor_id: if is_new { accessor_for(&fields) } else { current.accessor_id.clone() },
+        description: description_field(&fields, &current.description),
+        grants: grants::from_form(&request, &fields),
+        local: if is_new { fields.has_flag("local") } else { current.local },
+        hash: current.hash.clone(),
+        ..TokenEntry::default()
+    };
+
+    let failure = if is_new {
+        match create(&request, &fields, &token).await {
+            Ok(secret) => return respond(&request, Ok(secret_page(&request, &token, &secret))).await,
+            Err(failure) => failure,
+        }
+    } else {
+        match update(&request, &fields, &current, &token).await {
+            Ok(()) => return see_other(&request.link(&["access", "tokens", request.name()])),
+            Err(failure) => failure,
         }
     };
-    match done.await.transpose() {
-        None => see_other(&request.link(&["access", "tokens", request.name()])),
-        Some(content) => respond(&request, content).await,
-    }
+    respond(&request, form(&request, &token, &fields, Some(&failure)).await).await
 }
 
-async fn write(request: &PageRequest, fields: &QueryParameters, token: &TokenEntry) -> Result<TokenEntry, ApiFailure> {
-    require_unchanged(fields, &token.hash)?;
+/// Creates a token, unless an earlier submission of the same form has. Returns its secret.
+async fn create(request: &PageRequest, fields: &QueryParameters, token: &TokenEntry) -> Result<String, ApiFailure> {
     let mut body = json!(token);
     if let Some(lifetime) = fields.get_non_empty("lifetime") {
         body["ExpirationTTL"] = json!(lifetime);
     }
-    request.api.send_json(Method::PUT, object_path(request, "token"), &body).await
+    let failure = match request.api.send_json::<TokenEntry>(Method::PUT, object_path(request, "token"), &body).await {
+        Ok(created) => return Ok(created.secret_id.unwrap_or_default()),
+        Err(failure) => failure,
+    };
+
+    let earlier = request.api.get_current::<TokenEntry>(ApiTarget::new("/v1/acl/token").segment(&token.accessor_id));
+    match earlier.await.map(|earlier| earlier.value.secret_id) {
+        Ok(Some(secret)) if secret != HIDDEN => {
+            debug!("showing the token that an earlier submission of the form has created");
+            Ok(secret)
+        }
+        _ => Err(failure),
+    }
+}
+
+async fn update(
+    request: &PageRequest,
+    fields: &QueryParameters,
+    current: &TokenEntry,
+    token: &TokenEntry,
+) -> Result<(), ApiFailure> {
+    // The first of two submissions has changed the hash, which is no conflict.
+    if current.description == token.description && comparable(&current.grants) == comparable(&token.grants) {
+        return Ok(());
+    }
+    require_unchanged(fields, &current.hash)?;
+    request.api.put(object_path(request, "token"), json!(token).to_string()).await.map(drop)
+}
+
+/// Returns grants with their links in order, and without the names of links, which a form does not submit.
+fn comparable(grants: &GrantsEntry) -> GrantsEntry {
+    let mut grants = grants.clone();
+    for links in [&mut grants.policies, &mut grants.roles] {
+        links.sort_by(|a, b| a.id.cmp(&b.id));
+        for link in links {
+            link.name.clear();
+        }
+    }
+    grants
 }
 
 fn secret_page(request: &PageRequest, token: &TokenEntry, secret: &str) -> Content {

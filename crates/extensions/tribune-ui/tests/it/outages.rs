@@ -120,7 +120,7 @@ async fn neither_distance_nor_a_restriction_is_an_outage() {
 }
 
 #[tokio::test]
-async fn a_mistyped_datacenter_is_not_an_outage() {
+async fn a_datacenter_that_may_be_mistyped_is_not_an_outage() {
     const NO_PATH: StubResponses =
         &[("/v1/status/leader?stale&dc=dc1", || json!("10.0.0.1:8300")), LINKS, ("/v1/", || json!(500))];
     let page = Site::over(NO_PATH).get("/ui/dc9/services").await;
