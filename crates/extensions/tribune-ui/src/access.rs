@@ -3,6 +3,8 @@
 mod explain;
 mod grants;
 mod policies;
+mod policy_draft;
+mod role_draft;
 mod roles;
 mod tokens;
 
@@ -14,13 +16,17 @@ use axum::routing::{get, post};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use tribune_api::QueryParameters;
+use tribune_api::acl::{AclLink, ExpandedTokenEntry};
 use tribune_api::operator::AclReplicationBody;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, cancel_button, copyable, dialog};
+use crate::editor::{self, ABSENT_VERSION, EditDraft, EditorLinks};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::submitted_form::SubmittedForm;
@@ -68,12 +74,83 @@ async fn read_object<T: DeserializeOwned>(
     path: ApiTarget,
     is_global: fn(&T) -> bool,
 ) -> Result<T, ApiFailure> {
-    let object = read(request, path).await?;
+    // A write is decided on this read, and would wait for a leader anyway. A stale one could hide a recent change.
+    let object = if request.is_submission {
+        request.api.get_current(path.parameter("no-wait", "")).await?.value
+    } else {
+        read(request, path).await?
+    };
     let is_edited = request.is_submission || request.query.has_flag("edit");
     match home_datacenter(request, is_edited && is_global(&object)).await? {
         home if home == request.api.datacenter => Ok(object),
         home => Err(ApiFailure::new(StatusCode::CONFLICT, format!("this is a replica: edit the original in {home}"))),
     }
+}
+
+/// Reads the policy or role that is being edited, or returns `None` if it is new or has been deleted.
+async fn find_edited<T: DeserializeOwned>(request: &PageRequest, kind: &str) -> Result<Option<T>, ApiFailure> {
+    if request.name() == NEW {
+        return Ok(None);
+    }
+    // Without a version, the request only opens an editor, and has no edit to rescue.
+    let has_edit = request.is_submission || editor::base_version(request).is_some();
+    match read_object(request, object_path(request, kind), |_| true).await {
+        Err(failure) if failure.status == StatusCode::NOT_FOUND && has_edit => Ok(None),
+        object => object.map(Some),
+    }
+}
+
+/// Writes a policy or role, and returns its ID. `is_same` returns whether a stored one has the same contents.
+///
+/// The API has no check-and-set for these, so a change between the editor's last read and this write is overwritten.
+async fn write_edited<T: Serialize + DeserializeOwned>(
+    request: &PageRequest,
+    kind: &str,
+    version: &str,
+    object: &T,
+    is_same: impl FnOnce(T) -> bool,
+) -> Result<String, ApiFailure> {
+    let body = json!(object);
+    let path = write_path(request, kind, version != ABSENT_VERSION);
+    let failure = match request.api.send_json::<AclLink>(Method::PUT, path, &body).await {
+        Ok(saved) => return Ok(saved.id),
+        Err(failure) if version != ABSENT_VERSION => return Err(failure),
+        Err(failure) => failure,
+    };
+
+    // The name is taken if an earlier submission of this form has created the object. The primary is sure to have it.
+    let primary = request.api_in(&home_datacenter(request, true).await.unwrap_or(request.api.datacenter.clone()));
+    let path =
+        ApiTarget::new("/v1/acl").segment(kind).segment("name").segment(body["Name"].as_str().unwrap_or_default());
+    let Ok(found) = primary.get_current::<serde_json::Value>(path).await else { return Err(failure) };
+    let id = found.value["ID"].as_str().unwrap_or_default().to_owned();
+    if serde_json::from_value(found.value).is_ok_and(is_same) { Ok(id) } else { Err(failure) }
+}
+
+/// Returns the API path that updates the page's object, or creates one if that is not stored.
+fn write_path(request: &PageRequest, kind: &str, is_stored: bool) -> ApiTarget {
+    if is_stored { object_path(request, kind) } else { ApiTarget::new("/v1/acl").segment(kind) }
+}
+
+/// Responds with the editor of the page's policy or role, or returns `None` if the request is not for that.
+async fn open_editor<D: EditDraft>(request: &PageRequest) -> Option<Response> {
+    let opened = match wants_form(request).await {
+        Ok(false) => return None,
+        Ok(true) if request.name() == NEW => Ok(editor::open_new::<D>(request).await),
+        Ok(true) => editor::open::<D>(request).await,
+        Err(failure) => Err(failure),
+    };
+    Some(match opened {
+        Ok(response) => response,
+        Err(failure) => respond(request, Err(failure)).await,
+    })
+}
+
+/// Returns where the form of the page's object leads. `section` is the path of its list.
+fn editor_links(request: &PageRequest, section: &str) -> EditorLinks {
+    let action = request.link(&["access", section, request.name()]);
+    let back = if request.name() == NEW { request.link(&["access", section]) } else { action.clone() };
+    EditorLinks { action, back }
 }
 
 /// Responds with a page, or explains how to enable ACLs.
@@ -132,6 +209,9 @@ async fn object_actions(request: &PageRequest, section: &str, is_global: bool, c
     let form = html! {
         form method="post" action=(request.link(&["access", section, request.name(), "delete"])) {
             (request.form_token.field())
+            @if is_used_by_own_token(request).await {
+                (editor::warning(html! { strong { "Your own token uses this. " } "You may lose your access, also to this page." }))
+            }
             p { (consequence) " This cannot be undone." }
             div.buttons { button.danger { "Delete permanently" } (cancel_button("delete")) }
         }
@@ -145,6 +225,15 @@ async fn object_actions(request: &PageRequest, section: &str, is_global: bool, c
             @if !request.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", form)) }
         }
     }
+}
+
+/// Returns whether the page's object is a role of the user's token, or a policy that it has directly or through a role.
+async fn is_used_by_own_token(request: &PageRequest) -> bool {
+    let path = ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true").parameter("no-wait", "");
+    let own: ExpandedTokenEntry = request.own_api().get_or_default(path).await;
+    let policies = own.expanded_policies.iter().map(|policy| &policy.id);
+    let roles = own.token.grants.roles.iter().map(|role| &role.id);
+    policies.chain(roles).any(|id| id.eq_ignore_ascii_case(request.name()))
 }
 
 /// Returns whether the request is for the form of an object. Fails if the user may not submit it.
@@ -161,7 +250,7 @@ fn object_form(request: &PageRequest, section: &str, hash: &str, error: Option<&
         @if let Some(error) = error { p.notice.bad role="alert" { (Condition::Critical.sign()) (error.text) } }
         form.panel.form method="post" action=(request.link(&["access", section, request.name()])) {
             (request.form_token.field())
-            input type="hidden" name="hash" value=(hash);
+            input type="hidden" name="hash" value=(editor::base_version(request).unwrap_or(hash));
             (fields)
         }
     }
@@ -169,11 +258,7 @@ fn object_form(request: &PageRequest, section: &str, hash: &str, error: Option<&
 
 /// Renders the submit and Cancel buttons of an object's form.
 fn form_buttons(request: &PageRequest, section: &str, label: &str) -> Markup {
-    let back = if request.name() == NEW {
-        request.link(&["access", section])
-    } else {
-        request.link(&["access", section, request.name()])
-    };
+    let back = editor_links(request, section).back;
     html! { div.buttons { button.primary { (label) } a.button href=(back) { "Cancel" } } }
 }
 
@@ -190,8 +275,12 @@ fn field(fields: &QueryParameters, name: &str) -> String {
 
 /// Returns the submitted description, or the current one if the field has only lost its line breaks.
 fn description_field(fields: &QueryParameters, current: &str) -> String {
-    let input = field(fields, "description");
-    if input == current.replace(['\r', '\n'], "") { current.to_owned() } else { input }
+    restore_line_breaks(&field(fields, "description"), current)
+}
+
+/// Returns `stored` if `input` is what a single-line field makes of it, and `input` otherwise.
+fn restore_line_breaks(input: &str, stored: &str) -> String {
+    if input == stored.replace(['\r', '\n'], "") { stored.to_owned() } else { input.to_owned() }
 }
 
 /// Fails if the object has changed since its form was loaded. The API has no check-and-set, so a very short race remains.

@@ -21,8 +21,12 @@ const STYLE: &str = concat!(
     include_str!("assets/narrow.css"),
 );
 /// The scripts as one file. They share nothing but the page.
-const SCRIPT: &str =
-    concat!(include_str!("assets/live.js"), include_str!("assets/forms.js"), include_str!("assets/shortcuts.js"));
+const SCRIPT: &str = concat!(
+    include_str!("assets/live.js"),
+    include_str!("assets/forms.js"),
+    include_str!("assets/editor.js"),
+    include_str!("assets/shortcuts.js"),
+);
 const ICON: &str = include_str!("assets/icon.svg");
 
 /// A hash of all assets, which lets browsers cache them indefinitely.

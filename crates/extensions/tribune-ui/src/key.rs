@@ -26,9 +26,6 @@ const LINES_BYTES_MAX: usize = 1 << 20;
 
 /// Renders the page for a key, which may not exist yet.
 pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
-    if request.query.has_flag("edit") && replication::find_copy(request, name).await.is_none() {
-        return edit::content(request, name).await;
-    }
     let about = [("key", name)];
     if let Some(known) = &request.known {
         history::wait_for_change(&request.api, known, &about, FOLLOW_WAIT).await?;

@@ -39,7 +39,11 @@ pub(crate) fn routes() -> Router<Arc<Site>> {
 
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
 pub(crate) async fn show(request: PageRequest) -> Response {
-    let content = match request.name() {
+    let name = request.name();
+    if !name.is_empty() && request.query.has_flag("edit") && find_copy(&request, name).await.is_none() {
+        return key::edit::show(&request).await;
+    }
+    let content = match name {
         name if name.is_empty() || name.ends_with('/') => prefix_listing(&request, name).await,
         name => key::content(&request, name).await,
     };

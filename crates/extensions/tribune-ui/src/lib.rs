@@ -23,6 +23,7 @@ mod submitted_form;
 
 mod components;
 mod difference;
+mod editor;
 mod freshness;
 mod layout;
 mod token_consent;

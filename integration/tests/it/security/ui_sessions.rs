@@ -100,7 +100,10 @@ fn logging_out_ends_every_copy_and_requests_in_progress() {
     let Some(node) = start() else { return };
     let cookie = log_in(&node);
     let other = log_in(&node);
-    let body = format!("form_token={}&value=late&confirmed=1&index=0", form_token(&node, &cookie));
+    let review = post(&node, "/ui/dc1/kv-save/late", &cookie, "value=late&version=0").text();
+    let reviewed = review.split_once("name=\"reviewed\" value=\"").unwrap().1.split('"').next().unwrap();
+    let save = format!("value=late&version=0&reviewed={reviewed}&confirmed=1");
+    let body = format!("form_token={}&{save}", form_token(&node, &cookie));
     let mut slow = TcpStream::connect(node.http()).unwrap();
     let headers = format!("Host: localhost\r\nConnection: close\r\nCookie: {cookie}\r\nContent-Length: {}", body.len());
     write!(slow, "POST /ui/dc1/kv-save/late HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
@@ -110,6 +113,7 @@ fn logging_out_ends_every_copy_and_requests_in_progress() {
     read_response(slow);
     let written = Request::new("GET", "/v1/kv/late").header("X-Consul-Token", SECRET).send(node.http()).unwrap();
     assert_eq!(written.status, 404);
+    assert_eq!(post(&node, "/ui/dc1/kv-save/late", &other, &save).status, 303, "the form itself is valid");
 }
 
 #[test]

@@ -56,6 +56,11 @@ pub(super) async fn form_fields(
     let policies: Vec<AclLink> = read(request, ApiTarget::new("/v1/acl/policies")).await?;
     let roles: Vec<AclLink> =
         if with_roles { read(request, ApiTarget::new("/v1/acl/roles")).await? } else { Vec::new() };
+    Ok(inputs(grants, &policies, &roles))
+}
+
+/// Renders the inputs, with a checkbox for each of `policies` and `roles`.
+pub(super) fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Markup {
     let boxes = |legend: &str, name: &str, all: &[AclLink], chosen: &[AclLink]| {
         html! { @if !all.is_empty() { fieldset { legend { (legend) } div.boxes { @for link in all {
             label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
@@ -63,17 +68,17 @@ pub(super) async fn form_fields(
     };
 
     let [services, nodes, templates] = identities(grants).map(|words| words.join(" "));
-    Ok(html! {
-        (boxes("Policies", "policy", &policies, &grants.policies))
-        (boxes("Roles", "role", &roles, &grants.roles))
+    html! {
+        (boxes("Policies", "policy", policies, &grants.policies))
+        (boxes("Roles", "role", roles, &grants.roles))
         label { "Service identities" input name="services" value=(services) placeholder="web api:dc1,dc2" spellcheck="false"; }
         label { "Node identities" input name="nodes" value=(nodes) placeholder="node-1 node-2:dc2" spellcheck="false"; }
         label { "Templated policies" input name="templates" value=(templates) placeholder="builtin/dns builtin/service=web:dc1" spellcheck="false"; }
-    })
+    }
 }
 
 /// Returns the service identities, node identities and templated policies in the form's syntax.
-fn identities(grants: &GrantsEntry) -> [Vec<String>; 3] {
+pub(super) fn identities(grants: &GrantsEntry) -> [Vec<String>; 3] {
     let template = |it: &TemplatedPolicyEntry| match it.template_variables.as_ref().filter(|it| !it.name.is_empty()) {
         Some(variables) => scoped(&format!("{}={}", it.template_name, variables.name), &it.datacenters),
         None => scoped(&it.template_name, &it.datacenters),

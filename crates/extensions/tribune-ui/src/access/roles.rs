@@ -1,17 +1,17 @@
-//! The role pages.
+//! The list of roles, and a role's page.
 
 use axum::response::Response;
-use http::Method;
-use maud::html;
-use serde_json::json;
-use tribune_api::acl::{AclLink, RoleEntry};
+use maud::{Markup, html};
+use tribune_api::acl::RoleEntry;
 
-use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{description_field, grants, read, read_object, require_unchanged, respond, tokens, wants_form};
+use super::role_draft::RoleDraft;
+use super::{
+    PAGE_LINES, grants, list_page, object_actions, object_page, object_path, open_editor, read, respond, tokens,
+};
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::Pages;
-use crate::layout::Content;
-use crate::page_request::{PageRequest, see_other};
+use crate::components::{Pages, panel};
+use crate::editor;
+use crate::page_request::PageRequest;
 use crate::submitted_form::SubmittedForm;
 
 pub(super) async fn list(request: PageRequest) -> Response {
@@ -20,16 +20,8 @@ pub(super) async fn list(request: PageRequest) -> Response {
         let pages = Pages::of(&request, roles.len(), PAGE_LINES);
         let body = html! {
             section.panel {
-                @if roles.is_empty() { p.note { "No roles yet. A role bundles policies and identities that several tokens share." } } @else {
-                    table.list.stacked {
-                        thead { tr { th { "Role" } th { "Description" } th { "Permissions from" } } }
-                        tbody { @for role in &roles[pages.range()] { tr {
-                            td { a.row-link href=(request.link(&["access", "roles", &role.id])) { (role.name) } }
-                            td { (role.description) }
-                            td.fill { (grants::list(&role.grants, &request)) }
-                        } } }
-                    }
-                }
+                @if roles.is_empty() { p.note { "No roles yet. A role bundles policies and identities that several tokens share." } }
+                @else { (table(&request, &roles[pages.range()])) }
             }
             (pages.links(&request))
         };
@@ -38,21 +30,32 @@ pub(super) async fn list(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-async fn load(request: &PageRequest) -> Result<RoleEntry, ApiFailure> {
-    if request.name() == NEW {
-        Ok(RoleEntry::default())
-    } else {
-        read_object(request, object_path(request, "role"), |_| true).await
+/// Renders the roles that link to a policy. They are not paginated, because the page's parameter belongs to its tokens.
+pub(super) async fn with_policy(request: &PageRequest, id: &str) -> Result<Markup, ApiFailure> {
+    let roles: Vec<RoleEntry> = read(request, ApiTarget::new("/v1/acl/roles").parameter("policy", id)).await?;
+    let body = html! { @if roles.is_empty() { p.note { "No role links to it." } } @else { (table(request, &roles)) } };
+    Ok(panel("Roles", html! {}, body))
+}
+
+fn table(request: &PageRequest, roles: &[RoleEntry]) -> Markup {
+    html! {
+        table.list.stacked {
+            thead { tr { th { "Role" } th { "Description" } th { "Permissions from" } } }
+            tbody { @for role in roles { tr {
+                td { a.row-link href=(request.link(&["access", "roles", &role.id])) { (role.name) } }
+                td { (role.description) }
+                td.fill { (grants::list(&role.grants, request)) }
+            } } }
+        }
     }
 }
 
 pub(super) async fn show(request: PageRequest) -> Response {
+    if let Some(editor) = open_editor::<RoleDraft>(&request).await {
+        return editor;
+    }
     let content = async {
-        let role = load(&request).await?;
-        if wants_form(&request).await? {
-            return form(&request, &role, None).await;
-        }
-
+        let role: RoleEntry = read(&request, object_path(&request, "role")).await?;
         let body = html! {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (role.id) } }
@@ -69,35 +72,6 @@ pub(super) async fn show(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-async fn form(request: &PageRequest, role: &RoleEntry, error: Option<&ApiFailure>) -> Result<Content, ApiFailure> {
-    let is_new = request.name() == NEW;
-    let fields = html! {
-        label { "Name" input name="name" value=(role.name) required autofocus spellcheck="false"; }
-        label { "Description" input name="description" value=(role.description); }
-        (grants::form_fields(&role.grants, request, false).await?)
-        (form_buttons(request, "roles", if is_new { "Create role" } else { "Save" }))
-    };
-    let title = if is_new { "Create a role".to_owned() } else { format!("Edit {}", role.name) };
-    Ok(object_page(request, "roles", &title, html! {}, object_form(request, "roles", &role.hash, error, fields)))
-}
-
-pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
-    let done = async {
-        let current = load(&request).await?;
-        let name = field(&fields, "name");
-        let description = description_field(&fields, &current.description);
-        let role = RoleEntry { name, description, grants: grants::from_form(&request, &fields), ..current };
-        let written = async {
-            require_unchanged(&fields, &role.hash)?;
-            request.api.send_json::<AclLink>(Method::PUT, object_path(&request, "role"), &json!(role)).await
-        };
-        Ok(match written.await {
-            Ok(saved) => see_other(&request.link(&["access", "roles", &saved.id])),
-            Err(failure) => respond(&request, form(&request, &role, Some(&failure)).await).await,
-        })
-    };
-    match done.await {
-        Ok(response) => response,
-        Err(failure) => respond(&request, Err(failure)).await,
-    }
+pub(super) async fn save(form: SubmittedForm) -> Response {
+    editor::submit::<RoleDraft>(&form).await
 }

@@ -1,140 +1,164 @@
-//! Changes to a key. Each is a check-and-set, so that it never overwrites a change that the user has not seen.
+//! The key editor, and the upload and download of a value. Saving is a check-and-set, so that it never overwrites a
+//! change that the user has not seen.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::response::Response;
-use axum::routing::post;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use http::StatusCode;
+use http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_TYPE};
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use tribune_api::kv::KvPair;
+use tribune_api::query_parameters::PercentEncoded;
 
 use super::{find, last_part, path};
 use crate::Site;
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::Condition;
-use crate::difference::difference;
+use crate::difference::value_difference;
+use crate::editor::text_draft::{TextArea, TextDraft, describe_bytes};
+use crate::editor::{self, EditDraft, EditStep, EditorLinks, StoredObject, warning};
 use crate::layout::{Content, Tab};
-use crate::page_request::{PageRequest, see_other};
+use crate::page_request::{PageRequest, secure};
 use crate::submitted_form::SubmittedForm;
 
+/// A key in the editor.
+#[derive(Debug, Default)]
+struct KeyDraft {
+    value: TextDraft,
+    /// Not editable. The form carries them so that a deleted key is created again with the flags that it had.
+    flags: u64,
+    is_locked: bool,
+}
+
 pub(crate) fn routes() -> Router<Arc<Site>> {
-    Router::new().route("/{dc}/kv-save/{*name}", post(save))
+    Router::new().route("/{dc}/kv-save/{*name}", post(save)).route("/{dc}/kv-download/{*name}", get(download))
 }
 
-/// Renders the editor.
-pub(super) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
-    request.api.require_write("key", name).await?;
-    let entry = find(request, name).await?.unwrap_or_default();
-    let form = html! {
-        @match value_field(&entry.value, true) {
-            Some(field) => form.panel.form.full method="post" action=(request.link_below("kv-save", name)) {
-                (request.form_token.field())
-                input type="hidden" name="index" value=(entry.modify_index);
-                (field)
-                div.buttons { button.primary { "Review changes" } a.button href=(request.link_below("kv", name)) { "Cancel" } }
-            },
-            None => p.notice.warn {
-                "This value is binary or has mixed line endings, and saving it here would alter it. Use " code { "tribune kv put" } "."
-            },
-        }
+/// Responds with the editor of the page's key.
+pub(crate) async fn show(request: &PageRequest) -> Response {
+    let opened = async {
+        request.api.require_write("key", request.name()).await?;
+        editor::open::<KeyDraft>(request).await
     };
-    Ok(page(request, name, "Edit", &form))
-}
-
-/// Renders the text area for a value, or returns `None` if a browser would not submit it unchanged.
-fn value_field(value: &[u8], has_focus: bool) -> Option<Markup> {
-    let text = str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
-    let is_crlf = text.contains('\r');
-    if is_crlf && text.replace("\r\n", "").contains(['\r', '\n']) {
-        return None;
-    }
-    Some(html! {
-        @if is_crlf { input type="hidden" name="crlf" value="1"; }
-        textarea name="value" rows="20" spellcheck="false" aria-label="Value" autofocus[has_focus] { "\n" (text) }
-    })
-}
-
-fn page(request: &PageRequest, name: &str, action: &str, body: &Markup) -> Content {
-    Content::new(
-        Tab::Keys,
-        name,
-        html! { (path(request, name)) div.heading { h1 { (action) " " (last_part(name)) } } (body) },
-    )
-}
-
-/// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
-pub(crate) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
-    let name = request.name();
-    let done = async {
-        // Browsers submit line breaks as CRLF, so an exact value travels in base64.
-        let line_break = if fields.has_flag("crlf") { "\r\n" } else { "\n" };
-        let input = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
-        let value = fields.get("encoded").map_or_else(input, |encoded| STANDARD.decode(encoded).unwrap_or_default());
-        if fields.has_flag("confirmed") {
-            let index = fields.get("index").unwrap_or("0");
-            let flags = fields.get("flags").unwrap_or("0");
-            let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", index).parameter("flags", flags);
-            if request.api.put(path, value.clone()).await?.trim_ascii() == b"true" {
-                return Ok(None);
-            }
-        }
-
-        // A deleted key is restored with the flags that it had.
-        let flags = fields.get("flags").and_then(|flags| flags.parse().ok()).unwrap_or_default();
-        let current = find(&request, name).await?.unwrap_or(KvPair { flags, ..KvPair::default() });
-        let has_moved = fields.get("index").is_some_and(|index| index != current.modify_index.to_string());
-        Ok(Some(page(&request, name, "Review changes to", &review(&request, &current, &value, has_moved))))
-    };
-    match done.await.transpose() {
-        None => see_other(&request.link_below("kv", name)),
-        Some(content) => request.respond(content).await,
+    match opened.await {
+        Ok(response) => response,
+        Err(failure) => request.respond(Err(failure)).await,
     }
 }
 
-fn review(request: &PageRequest, current: &KvPair, value: &[u8], has_moved: bool) -> Markup {
-    let name = request.name();
-    let old = current.value.clone();
-    let text = String::from_utf8_lossy(value);
-    let target = request.link_below("kv-save", name);
-    let fields = html! {
-        (request.form_token.field())
-        input type="hidden" name="index" value=(current.modify_index);
-        input type="hidden" name="flags" value=(current.flags);
-    };
+async fn save(form: SubmittedForm) -> Response {
+    editor::submit::<KeyDraft>(&form).await
+}
 
-    html! {
-        @if has_moved {
-            p.notice.warn role="alert" {
-                (Condition::Warning.sign())
-                strong { "This key was modified while you were editing it. " } "The diff below is against the current value."
-            }
+/// Responds with the exact bytes of a value, as a file.
+async fn download(request: PageRequest) -> Response {
+    let name = request.name();
+    let entry = match find(&request, name).await {
+        Ok(Some(entry)) => entry,
+        Ok(None) => {
+            let failure = ApiFailure::new(StatusCode::NOT_FOUND, format!("the key {name} does not exist"));
+            return request.respond(Err(failure)).await;
         }
-        @if let Some(error) = json_error(name, &old, value) {
-            p.notice.warn role="alert" { (Condition::Warning.sign()) strong { "The new value is not valid JSON: " } (error) "." }
+        Err(failure) => return request.respond(Err(failure)).await,
+    };
+    let disposition = format!("attachment; filename*=UTF-8''{}", PercentEncoded(last_part(name)));
+    let headers =
+        [(CONTENT_TYPE, "application/octet-stream"), (CONTENT_DISPOSITION, &disposition), (CACHE_CONTROL, "no-store")];
+    secure((headers, entry.value).into_response())
+}
+
+impl EditDraft for KeyDraft {
+    const NOUN: &'static str = "key";
+    const IS_ALWAYS_REVIEWED: bool = true;
+    const RECREATION: &'static str = "Saving creates it again.";
+
+    async fn load(request: &PageRequest) -> Result<Option<StoredObject<Self>>, ApiFailure> {
+        // A submission may be reported as saved because of this read, so it must not be a stale one.
+        let found =
+            if request.is_submission { find_current(request).await? } else { find(request, request.name()).await? };
+        Ok(found.map(|entry| StoredObject {
+            version: entry.modify_index.to_string(),
+            draft: Self {
+                value: TextDraft::new(entry.value),
+                flags: entry.flags,
+                is_locked: !entry.session.is_empty(),
+            },
+        }))
+    }
+
+    fn from_form(form: &SubmittedForm) -> Result<Self, ApiFailure> {
+        let value = match form.file("file") {
+            Some(file) => TextDraft::new(file.to_vec()),
+            None => TextDraft::from_form(&form.fields, "value")?,
+        };
+        let flags = form.fields.parse_number("flags");
+        let flags = flags.map_err(|error| ApiFailure::new(StatusCode::BAD_REQUEST, error.message))?;
+        Ok(Self { value, flags: flags.unwrap_or_default(), is_locked: false })
+    }
+
+    fn inherit(&mut self, stored: &Self) {
+        self.flags = stored.flags;
+    }
+
+    fn contents(&self) -> Vec<u8> {
+        self.value.bytes.clone()
+    }
+
+    async fn fields(&self, _: &PageRequest, step: EditStep) -> Markup {
+        let has_focus = step == EditStep::Edit;
+        let area = TextArea { name: "value", label: "Value", placeholder: "", rows: 20, has_focus };
+        html! {
+            input type="hidden" name="flags" value=(self.flags);
+            (self.value.fields(&area, html! { label { "Replace with a file" input type="file" name="file"; } }))
         }
-        div.panel.form.full {
-            (difference(&String::from_utf8_lossy(&old), &text))
-            form.buttons method="post" action=(target) {
-                (fields)
-                input type="hidden" name="confirmed" value="1";
-                input type="hidden" name="encoded" value=(STANDARD.encode(value));
-                button.primary { "Save" }
-                a.button href=(request.link_below("kv", name)) { "Cancel" }
+    }
+
+    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure> {
+        let old = stored.map_or(&[][..], |stored| &stored.value.bytes);
+        let new = &self.value.bytes;
+        Ok(html! {
+            @if stored.is_some_and(|stored| stored.is_locked) {
+                (warning(html! { strong { "This key is locked. " } "Saving keeps the lock, but replaces the value that its holder has written." }))
             }
-            @if let Some(field) = value_field(value, false) {
-                details {
-                    summary { "Continue editing" }
-                    form method="post" action=(target) {
-                        (fields)
-                        (field)
-                        div.buttons { button { "Review changes" } }
-                    }
-                }
+            @if let Some(error) = json_error(request.name(), old, new) {
+                (warning(html! { strong { "The new value is not valid JSON: " } (error) "." }))
             }
-        }
+            @if stored.is_some() || !new.is_empty() { (value_difference(old, new)) }
+            p.muted { @if stored.is_some() { "The new value is " } @else { "The new key's value is " } (describe_bytes(new)) "." }
+        })
+    }
+
+    async fn write(&self, request: &PageRequest, version: &str) -> Result<Option<String>, ApiFailure> {
+        let path = ApiTarget::new("/v1/kv").segment(request.name());
+        let path = path.parameter("cas", version).parameter("flags", &self.flags.to_string());
+        let is_written = request.api.put(path, self.value.bytes.clone()).await?.trim_ascii() == b"true";
+        Ok(is_written.then(|| Self::links(request).back))
+    }
+
+    fn links(request: &PageRequest) -> EditorLinks {
+        let name = request.name();
+        EditorLinks { action: request.link_below("kv-save", name), back: request.link_below("kv", name) }
+    }
+
+    fn page(&self, request: &PageRequest, step: EditStep, form: Markup) -> Content {
+        let name = request.name();
+        let action = match step {
+            EditStep::Edit => "Edit",
+            EditStep::Review => "Review changes to",
+        };
+        let body = html! { (path(request, name)) div.heading { h1 { (action) " " (last_part(name)) } } (form) };
+        Content::new(Tab::Keys, name, body)
+    }
+}
+
+/// Reads the page's key with every acknowledged write. Fails if there is no leader.
+async fn find_current(request: &PageRequest) -> Result<Option<KvPair>, ApiFailure> {
+    match request.api.get_current::<Vec<KvPair>>(ApiTarget::new("/v1/kv").segment(request.name())).await {
+        Ok(response) => Ok(response.value.into_iter().next()),
+        Err(failure) if failure.status == StatusCode::NOT_FOUND => Ok(None),
+        Err(failure) => Err(failure),
     }
 }
 
@@ -144,19 +168,15 @@ fn json_error(name: &str, old: &[u8], new: &[u8]) -> Option<String> {
     let parse = |bytes| serde_json::from_slice::<IgnoredAny>(bytes);
     let was_json = matches!(old.trim_ascii_start().first(), Some(b'{' | b'[')) && parse(old).is_ok();
     let is_expected = was_json || name.ends_with(".json") || new.trim_ascii_start().starts_with(b"{");
-    parse(new).err().filter(|_| is_expected).map(|error| error.to_string())
+    match parse(new) {
+        Err(error) if is_expected => Some(error.to_string()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_values_that_survive_a_text_area_are_editable() {
-        let field = |value: &[u8]| value_field(value, false).map(|field| field.0.contains("crlf"));
-        assert_eq!([field(b"a\nb"), field(b"a\r\nb\r\n")], [Some(false), Some(true)]);
-        assert_eq!([field(b"a\0b"), field(b"a\rb"), field(b"a\r\nb\n"), field(b"\xff")], [None; 4]);
-    }
 
     #[test]
     fn only_values_meant_as_json_are_checked() {

@@ -4,6 +4,7 @@
 
 mod accuracy;
 mod errors;
+mod editing;
 mod failures;
 mod nodes;
 mod outages;
@@ -113,7 +114,12 @@ impl Site {
     }
 
     async fn get(&self, path: &str) -> Page {
-        self.send(Request::get(path), "").await
+        let page = self.send(Request::get(path), "").await;
+        match page.headers.get(LOCATION) {
+            // An editor redirects to the URL of the object's present version.
+            Some(editor) if path.ends_with("?edit") => self.send(Request::get(editor.to_str().unwrap()), "").await,
+            _ => page,
+        }
     }
 
     fn has_requested(&self, prefix: &str) -> bool {
@@ -306,11 +312,6 @@ async fn cross_site_forms_are_rejected() {
         }
     }
     assert!(!site.has_requested("PUT") && !site.has_requested("DELETE"));
-
-    let body = format!("form_token={}&value=new&confirmed=1&index=3", form_token(&site).await);
-    let saved = site.send(Request::post("/ui/dc1/kv-save/a/b"), &body).await;
-    assert_eq!((saved.status, &saved.headers[LOCATION]), (StatusCode::SEE_OTHER, &"/ui/dc1/kv/a/b".parse().unwrap()));
-    assert!(site.has_requested("PUT /v1/kv/a%2Fb?cas=3&flags=0&dc=dc1"), "{:?}", site.requests);
 }
 
 #[tokio::test]
