@@ -41,6 +41,60 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T, layout: Layout) -> Result<Vec<u8
     Ok(out)
 }
 
+/// Puts each field and element of valid JSON on a line of its own. Only whitespace changes: numbers, escapes and
+/// repeated fields stay as they are written. Returns `None` if the result exceeds `bytes_max`, which deep nesting
+/// reaches quickly.
+pub fn indent_text(json: &str, indent: &str, bytes_max: usize) -> Option<String> {
+    let mut text = String::with_capacity(json.len() * 2);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
+    let mut chars = json.trim().chars().peekable();
+    let line = |text: &mut String, depth: usize| {
+        text.push('\n');
+        (0..depth).for_each(|_| text.push_str(indent));
+    };
+    while let Some(character) = chars.next() {
+        if text.len() > bytes_max {
+            return None;
+        }
+        if in_string {
+            text.push(character);
+            in_string = escaped || character != '"';
+            escaped = !escaped && character == '\\';
+            continue;
+        }
+        match character {
+            '{' | '[' => {
+                text.push(character);
+                while chars.next_if(|next| next.is_ascii_whitespace()).is_some() {}
+                if let Some(end) = chars.next_if(|next| matches!(next, '}' | ']')) {
+                    text.push(end);
+                } else {
+                    depth += 1;
+                    line(&mut text, depth);
+                }
+            }
+            '}' | ']' => {
+                depth = depth.saturating_sub(1);
+                line(&mut text, depth);
+                text.push(character);
+            }
+            ',' => {
+                text.push(character);
+                line(&mut text, depth);
+            }
+            ':' => text.push_str(": "),
+            blank if blank.is_ascii_whitespace() => {}
+            character => {
+                in_string = character == '"';
+                text.push(character);
+            }
+        }
+    }
+    Some(text)
+}
+
 /// Serializes a value as JSON, or returns an empty buffer for `None`.
 pub fn found_to_vec<T: Serialize>(found: Option<T>, layout: Layout) -> Result<Vec<u8>, ApiError> {
     found.map_or_else(|| Ok(Vec::new()), |found| to_vec(&found, layout))

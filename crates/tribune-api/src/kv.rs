@@ -5,7 +5,8 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use tribune_core::{Index, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvValue, SessionId, Versioned};
+use tribune_core::nacos_flags::{HAS_ATTRIBUTES, KEY_ROOT, own_flags};
+use tribune_core::{Index, InvalidKvKey, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvValue, SessionId, Versioned};
 
 use crate::decode::or_default;
 use crate::error::ApiError;
@@ -20,6 +21,23 @@ const UNUSED_SESSION_ID: &str = "00000000-0000-0000-0000-000000000000";
 
 /// Error text for a request that lacks a required key.
 pub const MISSING_KEY: &str = "Missing key name";
+
+/// Follows the key of a Nacos configuration in the key of its attributes. No data ID contains a slash.
+pub const NACOS_ATTRIBUTES_SUFFIX: &str = "/attributes";
+
+/// The reason the path of a request cannot carry a key. Only a transaction reaches such a key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidKeyName {
+    /// No key can have this length.
+    #[error(transparent)]
+    Length(#[from] InvalidKvKey),
+    /// The request would be rejected.
+    #[error("it has a control character or an invisible one")]
+    Unprintable,
+    /// The request would be redirected to another key.
+    #[error("a part of it between slashes is empty, . or ..")]
+    NotNormalized,
+}
 
 /// JSON representation of an entry.
 #[derive(Debug, Clone, Copy)]
@@ -62,6 +80,13 @@ pub struct KvPair {
     pub value: Vec<u8>,
     /// The session that holds the key, or empty.
     pub session: String,
+}
+
+impl KvPair {
+    /// Returns whether this entry, stored at `key`, is a Nacos configuration that needs a second key for its attributes.
+    pub fn has_nacos_attributes_at(&self, key: &str) -> bool {
+        key.split('/').next() == Some(KEY_ROOT) && own_flags(self.flags) & HAS_ATTRIBUTES != 0
+    }
 }
 
 /// Decodes base64; `null` is the empty value.
@@ -108,6 +133,24 @@ pub fn list_key_names<'a>(
         let cut = at.map_or(name, |at| &name[..prefix.len() + at + separator.len()]);
         (last.replace(cut) != Some(cut)).then_some(cut)
     })
+}
+
+/// Fails for a key that the path of a request cannot carry.
+pub fn check_key_name(key: &str) -> Result<(), InvalidKeyName> {
+    KvKey::new(key)?;
+    if key.contains(is_unprintable) {
+        return Err(InvalidKeyName::Unprintable);
+    }
+    let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
+    if segments.any(|segment| matches!(segment, "" | "." | "..")) {
+        return Err(InvalidKeyName::NotNormalized);
+    }
+    Ok(())
+}
+
+/// Returns whether Go considers a character unprintable, for the characters that can occur in a path.
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{ad}' | '\u{2028}' | '\u{2029}' | '\u{feff}') || (c.is_whitespace() && c != ' ')
 }
 
 /// Parses the key in a URL path. An empty key is an error.
@@ -214,6 +257,16 @@ mod tests {
         assert_eq!(cut("", "/"), ["a", "a/", "ab/"]);
         assert_eq!(cut("a/", "/"), ["a/", "a/b", "a/b/", "a/e"]);
         assert_eq!(cut("a", "b/"), ["a", "a/", "a/b", "a/b/", "a/e", "ab/"]);
+    }
+
+    #[test]
+    fn a_name_must_survive_the_path_of_a_request() {
+        for name in ["a", "a/", " a b ", "50%?#", "a..b/.c", "é"] {
+            assert_eq!(check_key_name(name), Ok(()), "{name}");
+        }
+        for name in ["", "/", "/a", "a//b", "a//", ".", "a/../b", "a\n", "a\u{a0}b"] {
+            assert!(check_key_name(name).is_err(), "{name}");
+        }
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! Parses the keys that `kv import` and the web UI import. Every entry is checked before the caller writes the first.
+//! Parses the keys that `kv import` and the web UI import. [`KvImport`] then checks and writes them for both.
+
+mod writer;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +11,8 @@ use tribune_core::KvKey;
 
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 use crate::kv::KvPair;
+
+pub use writer::{FailedRequestOutcome, KvImport, KvImportError, KvImportTarget};
 
 /// The fields of `GET /v1/kv/?recurse` that an import cannot set.
 const RESPONSE_FIELDS: [&str; 4] = ["LockIndex", "Session", "CreateIndex", "ModifyIndex"];

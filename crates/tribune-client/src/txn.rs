@@ -28,6 +28,11 @@ impl TxnOperation {
         Self(json!({"KV": {"Verb": "check-session", "Key": key, "Session": session}}))
     }
 
+    /// Writes a key.
+    pub fn set_key(key: &str, value: &[u8], flags: u64) -> Self {
+        Self(json!({"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value), "Flags": flags}}))
+    }
+
     /// Writes a key if it still has this modify index. With 0, it must not exist.
     pub fn compare_and_set_key(key: &str, value: &[u8], flags: u64, index: u64) -> Self {
         Self(

@@ -30,7 +30,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("rpc-server", &["core", "trace", "net", "rpc"]),
     ("federation", &["core", "clock", "trace", "api", "net", "rpc", "rpc-server"]),
     ("client", &["core", "api", "trust-store"]),
-    ("ui", &["api"]),
+    ("ui", &["os", "api"]),
     ("takeover", &["core", "os", "api", "snapshot", "clock", "net", "raft", "rpc", "local", "client"]),
     (
         "agent",

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tribune_api::in_process::ApiResponse;
-use tribune_api::kv::KvPair;
+use tribune_api::kv::{KvPair, NACOS_ATTRIBUTES_SUFFIX};
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::Authority;
 use tribune_core::acl::{Access, Resource, TokenSecret};
@@ -19,7 +19,6 @@ use crate::agent_api::{AgentApi, NacosCaller, decode};
 use crate::error::Error;
 use crate::names::ConfigName;
 use crate::watches::{FollowedSubject, WatchPosition};
-use stored::ATTRIBUTES_SUFFIX;
 
 pub(crate) use search::ConfigSearch;
 pub(crate) use stored::{ConfigAttributes, StoredConfig};
@@ -138,7 +137,7 @@ impl ConfigName {
         operation: Value,
         attributes: &ConfigAttributes,
     ) -> Result<(), Error> {
-        let key = format!("{}{ATTRIBUTES_SUFFIX}", self.key());
+        let key = format!("{}{NACOS_ATTRIBUTES_SUFFIX}", self.key());
         let replacement = match attributes.is_empty() {
             true => json!({"Verb": "delete", "Key": key}),
             false => json!({"Verb": "set", "Key": key, "Value": STANDARD.encode(json!(attributes).to_string())}),

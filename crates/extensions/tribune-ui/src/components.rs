@@ -182,9 +182,9 @@ pub(crate) fn dialog(label: &str, id: &str, body: Markup) -> Markup {
     }
 }
 
-/// Renders the button that closes the dialog `id`.
+/// Renders the button that closes the dialog `id`. It takes the focus unless an earlier field has `autofocus`.
 pub(crate) fn cancel_button(id: &str) -> Markup {
-    html! { button type="button" popovertarget=(id) popovertargetaction="hide" { "Cancel" } }
+    html! { button type="button" popovertarget=(id) popovertargetaction="hide" autofocus { "Cancel" } }
 }
 
 /// Renders links that select one value of a query parameter.

@@ -67,7 +67,7 @@ fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Markup 
             td { strong { (session.name) } div { code.muted { (session.id) } } }
             td.one-piece { (session_node(request, &session.node)) }
             td.fill {
-                @for key in keys.iter().take(LOCKS_MAX) { div { a.row-link href=(request.link_below("kv", key)) { (key) } } }
+                @for key in keys.iter().take(LOCKS_MAX) { div { a.row-link href=(crate::key::link(request, key)) { (key) } } }
                 @if keys.len() > LOCKS_MAX { span.muted { (keys.len() - LOCKS_MAX) " more" } }
             }
             td.wide { (session.ttl) }

@@ -38,6 +38,9 @@ const CONTENT_POLICY: HeaderValue = HeaderValue::from_static(
      base-uri 'none'; frame-ancestors 'none'",
 );
 
+/// The parameter with the name of the key `.` or `..`, which a browser resolves in a path however it is escaped.
+const DOTS_PARAMETER: &str = "dots";
+
 /// The request context passed to page handlers.
 #[derive(Debug, Clone)]
 pub(crate) struct PageRequest {
@@ -102,7 +105,10 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
 impl PageRequest {
     /// Returns the name parameter of the path, or an empty string.
     pub(crate) fn name(&self) -> &str {
-        self.names.first().map_or("", String::as_str)
+        match self.query.get(DOTS_PARAMETER) {
+            Some(dots @ ("." | "..")) => dots,
+            _ => self.names.first().map_or("", String::as_str),
+        }
     }
 
     /// Returns the request with the current time, which a blocking query has let pass.
@@ -152,6 +158,9 @@ impl PageRequest {
 
     /// Like [`Self::link_below`], in the given datacenter.
     pub(crate) fn link_below_in(&self, datacenter: &str, section: &str, key: &str) -> String {
+        if [".", ".."].contains(&key) {
+            return format!("{}?{DOTS_PARAMETER}={key}", self.link_in(datacenter, &[section, "-"]));
+        }
         let leads_elsewhere = key.split('/').any(|part| [".", ".."].contains(&part));
         let escaped = PercentEncoded(key).to_string();
         format!(

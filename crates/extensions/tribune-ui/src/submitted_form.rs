@@ -22,7 +22,7 @@ use crate::page_request::PageRequest;
 use crate::session::Reader;
 
 /// Maximum size of a form in MiB, which leaves room for an export of thousands of keys.
-const FORM_MIB_MAX: usize = 32;
+pub(crate) const FORM_MIB_MAX: usize = 32;
 /// The same for a user who has not logged in although ACLs are enabled. It holds any one value of the default size.
 const ANONYMOUS_FORM_MIB_MAX: usize = 2;
 

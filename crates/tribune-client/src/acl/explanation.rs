@@ -25,6 +25,15 @@ impl Client {
         Ok(verdict.allow)
     }
 
+    /// Returns for each of at most 64 keys whether the client's own token may write it.
+    pub async fn may_write_keys(&self, keys: &[&str]) -> Result<Vec<bool>, Error> {
+        let checks: Vec<_> =
+            keys.iter().map(|key| json!({"Resource": "key", "Segment": key, "Access": "write"})).collect();
+        let request = ApiRequest::new(Method::POST, &["internal", "acl", "authorize"]).with_json(&checks)?;
+        let verdicts: Vec<AuthorizationVerdict> = self.send_change_and_decode(&request).await?;
+        Ok(verdicts.iter().map(|verdict| verdict.allow).collect())
+    }
+
     /// Explains why a token is allowed or denied an operation. Requires `acl:read` for tokens other than the client's
     /// own.
     pub async fn explain_acl(

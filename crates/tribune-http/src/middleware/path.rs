@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use tribune_api::ApiError;
+use tribune_api::kv::is_unprintable;
 use tribune_api::query_parameters::decode_path_segment;
 
 /// The result of normalizing a request path.
@@ -41,11 +42,6 @@ fn is_plain(raw: &str) -> bool {
             last = byte;
             is_plain
         })
-}
-
-/// Returns whether Go considers a character unprintable, for the characters that can occur in a path.
-fn is_unprintable(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{ad}' | '\u{2028}' | '\u{2029}' | '\u{feff}') || (c.is_whitespace() && c != ' ')
 }
 
 /// Removes empty, `.` and `..` segments. Keeps a trailing slash.

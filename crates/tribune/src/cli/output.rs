@@ -22,7 +22,7 @@ pub(super) type CommandResult = anyhow::Result<ExitCode>;
 
 /// The error of a request that the agent has refused with status 403.
 #[derive(Debug)]
-pub(super) struct RequestDenied(String);
+pub(super) struct RequestDenied(pub(super) String);
 
 impl std::fmt::Display for RequestDenied {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -129,52 +129,8 @@ pub(super) fn printable(text: &str) -> String {
 
 /// Indents JSON text by four spaces per level, preserving values and field order.
 pub(super) fn indent_json(json: &str) -> String {
-    let mut text = String::with_capacity(json.len() * 2);
-    let mut depth = 0_usize;
-    let mut in_string = false;
-    let mut escaped = false;
-    let mut chars = json.trim().chars().peekable();
-    let line = |text: &mut String, depth: usize| {
-        text.push('\n');
-        (0..depth).for_each(|_| text.push_str("    "));
-    };
-    while let Some(character) = chars.next() {
-        if in_string {
-            text.push(character);
-            in_string = escaped || character != '"';
-            escaped = !escaped && character == '\\';
-            continue;
-        }
-        match character {
-            '{' | '[' => {
-                text.push(character);
-                while chars.next_if(|next| next.is_ascii_whitespace()).is_some() {}
-                if let Some(end) = chars.next_if(|next| matches!(next, '}' | ']')) {
-                    text.push(end);
-                } else {
-                    depth += 1;
-                    line(&mut text, depth);
-                }
-            }
-            '}' | ']' => {
-                depth = depth.saturating_sub(1);
-                line(&mut text, depth);
-                text.push(character);
-            }
-            ',' => {
-                text.push(character);
-                line(&mut text, depth);
-            }
-            ':' => text.push_str(": "),
-            blank if blank.is_ascii_whitespace() => {}
-            character => {
-                in_string = character == '"';
-                text.push(character);
-            }
-        }
-    }
-    text.push('\n');
-    text
+    let indented = tribune_api::json::indent_text(json, "    ", usize::MAX);
+    format!("{}\n", indented.unwrap_or_default())
 }
 
 /// Builds the error for a failed request, prefixed with `failure`, as in `Error listing nodes: …`.

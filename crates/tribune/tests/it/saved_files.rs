@@ -215,6 +215,22 @@ fn an_invalid_import_writes_nothing() {
 }
 
 #[test]
+fn an_import_with_a_denied_key_writes_nothing() {
+    let place = Workplace::start("");
+    place.write("rules", r#"key_prefix "team/" { policy = "write" }"#);
+    place.check("acl policy create -name=team -rules=@rules", 0, &[]);
+    let token = place.check("acl token create -policy-name=team -format=json", 0, &[]).out;
+    place.write("token", serde_json::from_str::<serde_json::Value>(&token).unwrap()["SecretID"].as_str().unwrap());
+
+    let allowed: Vec<_> = (0..70).map(|number| format!(r#"{{"key": "team/{number}", "value": "MQ=="}}"#)).collect();
+    place.write("keys", format!(r#"[{}, {{"key": "other"}}]"#, allowed.join(",")));
+    place.check("kv import -token-file=token @keys", 1, &["may not write \"other\"", "Nothing was written."]);
+    place.check("kv get team/0", 1, &["No key exists"]);
+    let imported = place.check("kv import -token-file=token -prefix=team @keys", 0, &["Imported: team/other\n"]);
+    assert_eq!(imported.out.lines().count(), 71);
+}
+
+#[test]
 fn a_token_is_trimmed_and_never_replaced_by_another() {
     let place = Workplace::start(&format!("service {{ name = \"web\" token = \"{TOKEN} \" }}"));
     place.wait_for_service("web");

@@ -4,15 +4,12 @@
 
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
-use tribune_api::kv::KvPair;
+use tribune_api::kv::{KvPair, NACOS_ATTRIBUTES_SUFFIX};
 use tribune_core::nacos_flags::{HAS_ATTRIBUTES, IS_ENCRYPTED, TYPE_MASK, own_flags};
 
 use crate::error::Error;
 use crate::json::decode_flat;
 use crate::names::or_default;
-
-/// Follows a configuration's key in the key of its attributes. No data ID contains a slash.
-pub(super) const ATTRIBUTES_SUFFIX: &str = "/attributes";
 
 /// The types. Flags hold the position, counted from 1, or 0 for the type that the data ID's extension names.
 const TYPES: [&str; 7] = ["text", "properties", "yaml", "json", "xml", "html", "toml"];
@@ -66,7 +63,7 @@ impl StoredConfig {
     pub(super) fn with_attributes(pair: &KvPair, tree: &[KvPair]) -> Result<Self, Error> {
         let mut config = Self::new(pair);
         if config.has_attributes() {
-            let key = format!("{}{ATTRIBUTES_SUFFIX}", pair.key);
+            let key = format!("{}{NACOS_ATTRIBUTES_SUFFIX}", pair.key);
             let found = tree.binary_search_by(|it| it.key.cmp(&key)).ok();
             let attributes = found.and_then(|at| decode_flat(&key, &tree[at].value).ok());
             let reason = || format!("key {key} is missing, invalid or not readable with this token");

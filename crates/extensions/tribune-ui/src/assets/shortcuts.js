@@ -37,6 +37,8 @@
   };
 
   document.addEventListener("keydown", (event) => {
+    // A shortcut would leave the page, and with it what has been entered in the dialog.
+    if (document.querySelector(".dialog:popover-open, dialog[open]")) return;
     const isTyping = event.target.matches("input, textarea, select");
     if (isTyping && event.key === "Escape") event.target.blur();
     if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;

@@ -6,10 +6,15 @@ use tribune_api::kv_replication::{KvCopyBody, KvReplicationBody};
 use crate::api::ApiTarget;
 use crate::page_request::PageRequest;
 
-/// Returns the copy that contains `name`. If that cannot be found out, the servers still refuse a write.
-pub(crate) async fn find_copy(request: &PageRequest, name: &str) -> Option<KvCopyBody> {
+/// Returns the copies in the page's datacenter. If they cannot be found out, the servers still refuse a write.
+pub(crate) async fn list_copies(request: &PageRequest) -> Vec<KvCopyBody> {
     let listed: KvReplicationBody = request.api.get_or_default(ApiTarget::new("/v1/tribune/kv-replication")).await;
-    listed.copies.into_iter().find(|copy| name.starts_with(&copy.prefix))
+    listed.copies
+}
+
+/// Returns the copy that contains `name`.
+pub(crate) async fn find_copy(request: &PageRequest, name: &str) -> Option<KvCopyBody> {
+    list_copies(request).await.into_iter().find(|copy| name.starts_with(&copy.prefix))
 }
 
 /// Renders the source and the lag, with a link to where `name` can be changed.

@@ -6,6 +6,7 @@ mod accuracy;
 mod errors;
 mod editing;
 mod failures;
+mod keys;
 mod nodes;
 mod outages;
 mod overview;

@@ -1,20 +1,21 @@
 //! `tribune kv import`: writes keys that `tribune kv export` printed.
 
-use std::cmp::Reverse;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{anyhow, bail, ensure};
-use tribune_api::kv::{KvPair, VALUE_BYTES_MAX};
-use tribune_api::kv_import::parse_import;
+use anyhow::{anyhow, bail};
+use tribune_api::kv::KvPair;
+use tribune_api::kv_import::{FailedRequestOutcome, KvImport, KvImportError, KvImportTarget, parse_import};
 use tribune_client::kv::KvPutRequest;
-use tribune_core::KvKey;
+use tribune_client::kv_replication::{self, KvCopyBody};
+use tribune_client::txn::TxnOperation;
+use tribune_client::{Client, Config, Error};
 
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::flag::read_text_up_to;
-use crate::cli::output::{CommandResult, print, request_failed};
+use crate::cli::output::{CommandResult, RequestDenied, print, request_failed};
 
 /// Maximum size of an import that may be an endless stream or the wrong file. It is checked in memory as a whole.
 const IMPORT_BYTES_MAX: u64 = 250 << 20;
@@ -32,6 +33,9 @@ pub(in crate::cli) struct KvImportArguments {
     scope: ScopeArguments,
 }
 
+/// The datacenter that the keys are written to.
+struct ImportClient(Client);
+
 pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
     let json = match arguments.data.as_slice() {
         [] => bail!("Error! Missing DATA argument"),
@@ -42,24 +46,72 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
     let mut entries = parse_import(&json).map_err(|error| anyhow!("Cannot unmarshal data: {error}"))?;
     for entry in &mut entries {
         entry.key = join_key(&arguments.prefix, &entry.key);
-        check_key(&entry.key).map_err(|reason| anyhow!("Error! Invalid key {:?}: {reason}", entry.key))?;
-    }
-    // Only the agent knows its limit for values. If it refuses the largest first, nothing has been written.
-    if entries.iter().any(|entry| entry.value.len() > VALUE_BYTES_MAX) {
-        entries.sort_by_key(|entry| Reverse(entry.value.len()));
     }
 
-    let client = arguments.scope.connection.build_client()?;
-    block_on(async {
-        for KvPair { key, value, flags, .. } in entries {
-            let put = KvPutRequest::new(&key, value).flags(flags);
-            let put = arguments.scope.datacenter().into_iter().fold(put, KvPutRequest::datacenter);
-            let failure = format!("Error! Failed writing data for key {key}");
-            client.put(&put).await.map_err(|error| request_failed(&failure, &error))?;
-            print(format!("Imported: {key}\n"))?;
+    let datacenter = arguments.scope.datacenter().map(str::to_owned);
+    let target = ImportClient(Client::new(Config { datacenter, ..arguments.scope.connection.build_config()? })?);
+    let mut import = KvImport::new(entries);
+    block_on(Box::pin(async {
+        import.check(&target).await.map_err(|error| explain_failure(error, &import))?;
+        loop {
+            let written = match import.write_next(&target).await {
+                Ok([]) => return Ok(ExitCode::SUCCESS),
+                Ok(written) => written,
+                Err(error) => return Err(explain_failure(error, &import)),
+            };
+            for entry in written {
+                print(format!("Imported: {}\n", entry.key))?;
+            }
         }
-        Ok(ExitCode::SUCCESS)
-    })
+    }))
+}
+
+impl KvImportTarget for ImportClient {
+    type Error = Error;
+
+    async fn authorize_writes(&self, entries: &[KvPair]) -> Result<Vec<bool>, Error> {
+        let keys: Vec<_> = entries.iter().map(|entry| entry.key.as_str()).collect();
+        self.0.may_write_keys(&keys).await
+    }
+
+    async fn list_copies(&self) -> Result<Vec<KvCopyBody>, Error> {
+        Ok(self.0.query(&kv_replication::list()).await?.value.copies)
+    }
+
+    async fn write_one(&self, entry: &KvPair, only_at: Option<u64>) -> Result<(), Error> {
+        let mut put = KvPutRequest::new(&entry.key, entry.value.clone()).flags(entry.flags);
+        if let Some(index) = only_at {
+            put = put.cas(index);
+        }
+        self.0.put(&put).await.map(drop)
+    }
+
+    async fn write_all(&self, entries: &[KvPair]) -> Result<bool, Error> {
+        let operations: Vec<_> =
+            entries.iter().map(|entry| TxnOperation::set_key(&entry.key, &entry.value, entry.flags)).collect();
+        Ok(self.0.transact(&operations).await?.is_empty())
+    }
+
+    fn classify(error: &Error) -> FailedRequestOutcome {
+        match error {
+            Error::Refused { .. } => FailedRequestOutcome::Refused,
+            Error::OutcomeUnknown(_) | Error::Malformed { .. } => FailedRequestOutcome::Unknown,
+            _ => FailedRequestOutcome::NotDelivered,
+        }
+    }
+}
+
+/// Builds an error that ends with what has been written.
+fn explain_failure(error: KvImportError<Error>, import: &KvImport) -> anyhow::Error {
+    let reason = match error {
+        KvImportError::Write { key, cause } => {
+            request_failed(&format!("Error! Failed writing data for key {key}"), &cause)
+        }
+        KvImportError::Check(cause) => request_failed("Error! Failed checking the keys", &cause),
+        other => anyhow!("Error! {other}"),
+    };
+    let text = format!("{reason}\n{}", import.describe_progress());
+    if reason.is::<RequestDenied>() { anyhow::Error::msg(RequestDenied(text)) } else { anyhow!(text) }
 }
 
 /// Returns the size limit for an argument. A file that begins like an export has none, because an export is as large
@@ -76,15 +128,6 @@ fn input_bytes_max(argument: &str) -> u64 {
         }
     }
     IMPORT_BYTES_MAX
-}
-
-/// Fails for a key that the path of a request cannot carry.
-fn check_key(key: &str) -> anyhow::Result<()> {
-    KvKey::new(key)?;
-    ensure!(!key.contains(char::is_control), "it has a control character");
-    let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
-    ensure!(!segments.any(|segment| matches!(segment, "" | "." | "..")), "a part of it is empty, . or ..");
-    Ok(())
 }
 
 /// Joins a prefix and a key with one slash. The rest of the key is not normalized, because `a//b` and `a/b` are
