@@ -37,6 +37,12 @@ paths:
       description: Supports blocking queries and consistency modes. Filtered by `service:read` and `node:read`.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
+        - name: service
+          in: query
+          description: >-
+            Return only this service. If its last instance was deregistered, it is listed for as long as the server
+            knows `DownSince`. Cannot be combined with `brief`.
+          schema: {type: string}
         - name: brief
           in: query
           description: >-
@@ -1220,7 +1226,7 @@ components:
 
     ServiceSummary:
       type: object
-      description: All fields but `Since` are present, unless the request has `brief`.
+      description: All fields but `Since`, `DownSince` and `DownIndex` are present, unless the request has `brief`.
       required: [Name]
       properties:
         Name: {type: string}
@@ -1230,6 +1236,13 @@ components:
         Critical: {type: integer, description: Instances with a critical check that are not in maintenance.}
         Maintenance: {type: integer, description: "Instances that are in maintenance, or whose node is."}
         Since: {$ref: "#/components/schemas/FailingSince"}
+        DownSince:
+          type: string
+          format: date-time
+          description: |
+            When the service lost its last usable instance. Absent if it has one, or if all instances are in maintenance.
+            A server that has restarted since reports when the last of the current instances became critical, if it knows.
+        DownIndex: {type: integer, description: "The index of the write that began the outage, if the server knows it."}
 
     ServicePresence:
       type: object

@@ -28,12 +28,29 @@ pub struct ServiceSummary {
     /// responding server's history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
+    /// When the service lost its last usable instance, in RFC 3339 format. Absent if it has one, if all its instances
+    /// are in maintenance, or if the responding server does not know.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub down_since: Option<String>,
+    /// The index of the write that caused [`Self::down_since`], if the responding server knows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub down_index: Option<u64>,
 }
 
 impl ServiceSummary {
     /// Returns the total number of instances.
     pub fn instances(&self) -> usize {
         self.passing + self.warning + self.critical + self.maintenance
+    }
+
+    /// Returns whether an instance has failed and none is usable.
+    pub fn is_down(&self) -> bool {
+        self.critical > 0 && self.passing + self.warning == 0
+    }
+
+    /// Returns the time since which the service is down, or else since which it is degraded or in maintenance.
+    pub fn status_since(&self) -> Option<&str> {
+        if self.is_down() { self.down_since.as_deref() } else { self.since.as_deref() }
     }
 }
 

@@ -10,11 +10,12 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tribune_core::{Check, Index, NodeName, State, Timestamp, Versioned};
+use tribune_core::{Check, FoldedName, Index, NodeName, State, Timestamp, Versioned};
 
 use crate::batch_queue::{AppliedChanges, BatchQueue, HistoryEvent};
 use crate::cursor::HistoryCursor;
 use crate::filter::HistoryFilter;
+use crate::outages::{OutageStart, ServiceOutages};
 use crate::page::{HistoryPage, HistoryReadError};
 use crate::recorder::Recorder;
 use crate::status_times::StatusSince;
@@ -58,6 +59,9 @@ struct HistoryParts {
     /// Closed once the check status times have been loaded.
     opening: watch::Receiver<()>,
     writer: HistoryWriter,
+    states: Arc<ArcSwap<State>>,
+    /// Written by the caller of [`History::record`], because the recorder does not see the state of each batch.
+    outages: ArcSwap<ServiceOutages>,
 }
 
 /// The execution context of the recorder.
@@ -80,7 +84,7 @@ impl History {
             config.bytes_max = config.bytes_max.min(MEMORY_BYTES_MAX);
         }
 
-        let recorder = Recorder::open(config, states, now, timeline.clone(), progress.clone())?;
+        let recorder = Recorder::open(config, states.clone(), now, timeline.clone(), progress.clone())?;
         let (opened, opening) = watch::channel(());
         let writer = match has_directory {
             false => HistoryWriter::Caller(Box::new(Mutex::new(recorder))),
@@ -92,7 +96,9 @@ impl History {
                 HistoryWriter::Thread { queue, thread: Mutex::new(Some(thread)) }
             }
         };
-        Ok(Self(Arc::new(HistoryParts { timeline, progress, is_closing: watch::Sender::new(false), opening, writer })))
+        let is_closing = watch::Sender::new(false);
+        let outages = ArcSwap::default();
+        Ok(Self(Arc::new(HistoryParts { timeline, progress, is_closing, opening, writer, states, outages })))
     }
 
     /// Waits until the status times for [`History::since`] have been reloaded after a restart. Changes recorded in the
@@ -109,16 +115,31 @@ impl History {
         }
     }
 
-    /// Records the changes of a batch. Must be called for every batch in log order. Never blocks.
+    /// Records the changes of a batch. Must be called for every batch in log order, while its state is the newest. Never
+    /// blocks.
     pub fn record(&self, mut batch: AppliedChanges) {
         // After a restart, log replay would fill the queue with changes that are already recorded.
         let end = self.end().index;
         batch.entries.retain(|entry| entry.index >= end);
+        // The states of a replay are not the present, except for the last one.
+        if HistoryCursor::behind(batch.through).index >= end {
+            self.follow_outages(&batch);
+        }
         self.submit(HistoryEvent::Applied(batch));
+    }
+
+    fn follow_outages(&self, batch: &AppliedChanges) {
+        let known = self.0.outages.load();
+        if known.is_affected_by(batch) {
+            let mut outages = ServiceOutages::clone(&known);
+            outages.follow(&self.0.states.load(), batch.time);
+            self.0.outages.store(Arc::new(outages));
+        }
     }
 
     /// Records that the state was replaced by a snapshot at this index. Any changes not yet recorded become a gap.
     pub fn note_replaced_state(&self, through: Index, time: Timestamp) {
+        self.0.outages.store(Arc::default());
         self.submit(HistoryEvent::Replaced(through, time));
     }
 
@@ -176,6 +197,12 @@ impl History {
             StatusSince::Before(_) if timeline.end.index <= check.modified => StatusSince::At(now),
             known => known,
         }
+    }
+
+    /// Returns when a service that has no usable instance in `state` lost its last one. Returns `None` if it has one, or
+    /// if this server did not see that happen. It does not check permissions.
+    pub fn outage_start(&self, state: &State, service: &FoldedName, now: Timestamp) -> Option<OutageStart> {
+        self.0.outages.load().start(state, service, now)
     }
 
     /// Waits until the history advances past `after`, `until` is reached, or the history closes.

@@ -30,6 +30,8 @@ mod purge;
 mod batch_queue;
 mod recorder;
 
+mod outages;
+
 mod filter;
 mod page;
 
@@ -39,5 +41,6 @@ pub use batch_queue::{AppliedChanges, AppliedEntry};
 pub use cursor::{HistoryCursor, InvalidCursor};
 pub use filter::{AuthorSelection, HistoryFilter};
 pub use history::{History, HistoryConfig};
+pub use outages::OutageStart;
 pub use page::{HistoryPage, HistoryReadError, PastChange, PastEvent};
 pub use status_times::StatusSince;

@@ -1,5 +1,6 @@
 //! The change history and audit trail, newest first, as a page and as a section of other pages.
 
+mod adjacent_steps;
 mod digest;
 mod entry;
 mod rollout;
@@ -11,16 +12,23 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::history::HistoryBody;
 
+pub(crate) use self::adjacent_steps::AdjacentSteps;
+use self::adjacent_steps::OpenDeployments;
 pub(crate) use self::digest::HistoryDigest;
 pub(crate) use self::entry::{ChangeEntry, author};
-use self::rollout::{HistoryLine, clock};
-use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
+pub(crate) use self::rollout::HistoryLine;
+use self::rollout::{clock, is_startup};
+use crate::api::{ApiFailure, ApiSession, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::components::{choice, grouped, panel, unavailable};
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, with_parameters};
 
-/// Number of changes per page.
+/// Number of changes per page. A deployment counts as one.
 const PAGE_CHANGES: usize = 100;
+/// Maximum number of changes per request, which is the API's limit.
+pub(crate) const API_CHANGES_MAX: usize = 1000;
+/// Maximum number of further requests with which the history page reads past its deployments.
+const PAGE_READS_MAX: usize = 10;
 /// Number of rows in the history section of other pages.
 const RECENT_LINES: usize = 12;
 /// A subject with this many changes is folded. Two are common in a deployment, or for an edit and its correction.
@@ -39,6 +47,8 @@ pub(crate) struct PastChanges {
     /// A time before which changes may have been removed.
     pub(crate) retained_since: Option<Timestamp>,
     pub(crate) changes: Vec<ChangeEntry>,
+    /// The other steps of the deployments in `changes`, if they have been read.
+    pub(crate) adjacent: AdjacentSteps,
 }
 
 impl From<HistoryBody> for PastChanges {
@@ -48,6 +58,7 @@ impl From<HistoryBody> for PastChanges {
             older: body.older,
             retained_since: body.retained_since.and_then(|time| time.parse().ok()),
             changes: body.changes.into_iter().map(ChangeEntry::from).collect(),
+            adjacent: AdjacentSteps::default(),
         }
     }
 }
@@ -61,6 +72,29 @@ impl PastChanges {
     /// Returns whether a record with this `ModifyIndex` was written without a leader, which the history never records.
     pub(crate) fn is_provisional(&self, modify_index: u64) -> bool {
         modify_index.checked_sub(PROVISIONAL_LEAD_MIN).is_some_and(|index| !self.has_reached(index))
+    }
+
+    /// Reads the earlier steps of the deployments that this page cuts off. `chosen` are its filters.
+    pub(crate) async fn complete_deployments(&mut self, api: &ApiSession, chosen: &[(&str, &str)]) {
+        let is_cut_off = self.older.is_some() || chosen.iter().any(|(name, _)| *name == "since");
+        if is_cut_off && let Some(oldest) = self.oldest_time() {
+            self.adjacent = AdjacentSteps::earlier(api, &self.changes, oldest, chosen).await;
+        }
+    }
+
+    fn oldest_time(&self) -> Option<Timestamp> {
+        self.changes.last()?.time
+    }
+
+    fn lines(&self) -> Vec<HistoryLine> {
+        self.adjacent.fold(&self.changes)
+    }
+
+    /// Returns whether the page ends within a deployment, and has room for more lines.
+    fn should_read_on(&self) -> bool {
+        // The first result of a check loses its line once its deployment has been read.
+        let lines = self.lines().iter().filter(|line| !is_startup(line.newest())).count();
+        lines < PAGE_CHANGES && !OpenDeployments::at_start(&self.changes, self.oldest_time()).is_empty()
     }
 }
 
@@ -78,8 +112,14 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let path = older.into_iter().fold(newest(PAGE_CHANGES, &chosen), |path, cursor| path.parameter("before", cursor));
-    let response = request.api.get::<PastChanges>(path).await?;
-    let page = response.value;
+    let DecodedResponse { value: mut page, age, .. } = request.api.get::<PastChanges>(path).await?;
+    // A long deployment links here for its steps.
+    let lines = if request.query.get("fold") == Some("no") {
+        page.changes.iter().map(HistoryLine::single).collect()
+    } else {
+        fill_page(&request.api, &mut page, older, &chosen).await;
+        page.lines()
+    };
     let shows_authors = request.api.may_read_acls().await;
 
     let body = html! {
@@ -94,7 +134,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         @if page.changes.is_empty() && page.older.is_none() {
             section.empty { h2 { "No changes" } p.muted { "The retained history has no matching changes." } }
         } @else {
-            section.panel.full-history { (change_list(request, &page.changes, PAGE_CHANGES)) }
+            section.panel.full-history { (change_list(request, &lines)) }
         }
         nav.pages aria-label="Pages" {
             @if older.is_some() { a.button href=(request.link_with("before", "")) { "Newest" } }
@@ -102,7 +142,35 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         }
     };
     let content = Content::new(Tab::History, "History", body);
-    Ok(if older.is_some() { content } else { content.following(page.cursor, response.age) })
+    Ok(if older.is_some() { content } else { content.following(page.cursor, age) })
+}
+
+/// Extends the changes before the cursor `before` to whole deployments, so that a large one does not fill many pages.
+async fn fill_page(api: &ApiSession, page: &mut PastChanges, before: Option<&str>, chosen: &[(&str, &str)]) {
+    for _ in 0..PAGE_READS_MAX {
+        let Some(older) = page.older.clone() else { break };
+        if !page.should_read_on() {
+            break;
+        }
+        // If this read fails, the page merely ends sooner.
+        let Ok(next) = read(api, API_CHANGES_MAX, &[chosen, &[("before", older.as_str())]].concat()).await else {
+            break;
+        };
+        page.changes.extend(next.changes);
+        page.older = next.older;
+    }
+
+    if let Some(surplus) = page.lines().get(PAGE_CHANGES).map(|line| line.newest().cursor.clone())
+        && let Some(end) = page.changes.iter().position(|change| change.cursor == surplus)
+    {
+        page.changes.truncate(end);
+        page.older = Some(surplus);
+    }
+
+    page.complete_deployments(api, chosen).await;
+    if let Some(before) = before {
+        page.adjacent.add_later(api, &page.changes, before, chosen).await;
+    }
 }
 
 /// Blocks until there is a change after the cursor `known`, or until `wait` elapses.
@@ -138,7 +206,18 @@ pub(crate) async fn read(api: &ApiSession, limit: usize, chosen: &[(&str, &str)]
 
 /// Returns enough recent changes to fill a section after deployments have been folded.
 pub(crate) async fn recent(api: &ApiSession, chosen: &[(&str, &str)]) -> Result<PastChanges, ApiFailure> {
-    read(api, PAGE_CHANGES, chosen).await
+    read_for_section(api, PAGE_CHANGES, chosen).await
+}
+
+/// Like [`read`], for changes that are shown by [`section`].
+pub(crate) async fn read_for_section(
+    api: &ApiSession,
+    limit: usize,
+    chosen: &[(&str, &str)],
+) -> Result<PastChanges, ApiFailure> {
+    let mut page = read(api, limit, chosen).await?;
+    page.complete_deployments(api, chosen).await;
+    Ok(page)
 }
 
 /// Renders the history section of a page, with a link to the full history.
@@ -159,15 +238,45 @@ pub(crate) fn titled_section(
 ) -> Markup {
     let body = match page {
         Err(failure) => unavailable(failure),
-        Ok(page) if page.changes.is_empty() => html! { p.note { "No changes in the retained history." } },
-        Ok(page) => change_list(request, &page.changes, RECENT_LINES),
+        Ok(page) if page.changes.is_empty() && page.older.is_none() => {
+            html! { p.note { "No changes in the retained history." } }
+        }
+        Ok(page) => recent_list(request, page, chosen),
     };
     panel(title, view_all(request, chosen), body)
 }
 
+/// Renders the first lines of a page, and a link to the rest.
+fn recent_list(request: &PageRequest, page: &PastChanges, chosen: &[(&str, &str)]) -> Markup {
+    let lines = page.lines();
+    let (shown, omitted) = lines.split_at(lines.len().min(RECENT_LINES));
+    let next = omitted.first().map(|line| &line.newest().cursor).or(page.older.as_ref());
+    html! {
+        (change_list(request, shown))
+        @if let Some(next) = next {
+            @let link = link(request, &[chosen, &[("before", next.as_str())]].concat());
+            p.note { (more_link(&link, omitted.len(), page.older.is_none())) }
+        }
+    }
+}
+
+/// Renders a link to the `count` lines that a list omits. Unless `is_exact`, there are more, which were not read.
+pub(crate) fn more_link(link: &str, count: usize, is_exact: bool) -> Markup {
+    html! {
+        a href=(link) {
+            @if count == 0 { "Some changes are left out" } @else { @if !is_exact { "At least " } (grouped(count)) " more" }
+        }
+    }
+}
+
+/// Returns the URL of the history page with these filters.
+pub(crate) fn link(request: &PageRequest, chosen: &[(&str, &str)]) -> String {
+    with_parameters(&request.link(&["history"]), chosen)
+}
+
 /// Renders a link to the history page with these filters.
 pub(crate) fn view_all(request: &PageRequest, chosen: &[(&str, &str)]) -> Markup {
-    html! { a href=(with_parameters(&request.link(&["history"]), chosen)) { "View all" } }
+    html! { a href=(link(request, chosen)) { "View all" } }
 }
 
 fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
@@ -201,12 +310,10 @@ fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
     }
 }
 
-/// Renders changes with their times and authors, grouped by day, in at most `lines_max` lines.
-pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_max: usize) -> Markup {
-    let day_of = |line: &HistoryLine<'_>| line.newest().time.map(|time| time.strftime("%A, %-d %B").to_string());
+/// Renders changes with their times and authors, grouped by day.
+pub(crate) fn change_list(request: &PageRequest, lines: &[HistoryLine]) -> Markup {
+    let day_of = |line: &HistoryLine| line.newest().time.map(|time| time.strftime("%A, %-d %B").to_string());
     let today = request.now.strftime("%A, %-d %B").to_string();
-    let mut lines = rollout::fold(changes);
-    lines.truncate(lines_max);
 
     html! {
         ol.changes {
@@ -220,8 +327,9 @@ pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_
     }
 }
 
-/// Renders the newest change of each subject with the number of changes that it stands for.
-pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)]) -> Markup {
+/// Renders the newest change of each subject with the number of changes that it stands for. Unless `is_exact`, the
+/// numbers were counted in only a part of the period.
+pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)], is_exact: bool) -> Markup {
     html! {
         ol.changes {
             li.day { "Repeated changes (only the latest is shown)" }
@@ -231,7 +339,7 @@ pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usiz
                     (clock(change))
                     span.sign.event aria-hidden="true" {}
                     div.what {
-                        (change.sentence(request)) " " span.times { "(" (grouped(*count)) " changes)" } " "
+                        (change.sentence(request)) " " span.times { "(" @if !is_exact { "at least " } (grouped(*count)) " changes)" } " "
                         @if change.has_difference() { details.diff { summary { "Diff" } (change.difference()) } }
                     }
                     @if let Some(by) = &change.author { div.by { (author(request, by)) } }

@@ -231,7 +231,7 @@ impl OverviewData<'_> {
 
     fn unhealthy_service(&self, request: &PageRequest, service: &ServiceSummary) -> Markup {
         let counts = StatusCounts::of(service);
-        let since = service.since.as_deref().and_then(|since| since.parse().ok());
+        let since = service.status_since().and_then(|since| since.parse().ok());
         let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
 
         html! {

@@ -2,6 +2,7 @@
 
 mod discovery;
 mod elsewhere;
+mod failure_start;
 mod suspects;
 
 use std::collections::HashMap;
@@ -13,6 +14,7 @@ use maud::{Markup, html};
 use tribune_api::health::{HealthCheck, HealthEntry};
 
 use self::elsewhere::OtherDatacenters;
+use self::failure_start::FailureStart;
 use self::suspects::FailureSuspects;
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, pairs, tag_list};
@@ -49,10 +51,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let (since, freshness) =
         tokio::join!(FailingSince::load(&request.api), DataFreshness::of_page(request, &federation));
     let freshness = freshness.with_age(response.age);
-    let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(&since));
-    let first_failure = failing.filter_map(|check| Some((since.of(check)?, check))).min_by_key(|(time, _)| *time);
+    let failure = FailureStart::find(request, &instances, &since).await;
     let (timeline, others, (discovery, is_discovery_late), clients, may_write) = tokio::join!(
-        StateTimeline::of_service(request, &instances, first_failure.map(|(time, _)| time)),
+        StateTimeline::of_service(request, &instances, failure.as_ref().and_then(FailureStart::time)),
         OtherDatacenters::load(request, &federation),
         discovery::section(request, &instances, freshness),
         clients::section(request, name),
@@ -65,10 +66,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
     }
 
-    let suspects = match first_failure {
-        Some((time, check)) => FailureSuspects::load(&request.api, changes, time, check).await,
-        None => None,
-    };
+    let suspects = FailureSuspects::load(&request.api, changes, failure).await;
     let marked = suspects.as_ref().map_or(&[][..], FailureSuspects::occasional);
     let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
     let pages = Pages::of(request, instances.len(), PAGE_LINES);

@@ -184,7 +184,7 @@ fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<Str
 
 fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
     let counts = StatusCounts::of(service);
-    let since = service.since.as_deref().and_then(|since| since.parse().ok());
+    let since = service.status_since().and_then(|since| since.parse().ok());
     let condition = (counts.total() > 0).then(|| counts.condition());
 
     html! {

@@ -3,6 +3,7 @@
 mod replay;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
@@ -11,14 +12,14 @@ use tribune_api::history::PastChangeKind;
 
 use self::replay::{InstanceState, StateRow};
 use crate::api::ApiFailure;
-use crate::components::{choice, counted, panel, unavailable};
+use crate::components::{choice, counted, grouped, panel, unavailable};
 use crate::history::{self, ChangeEntry, PastChanges};
 use crate::page_request::PageRequest;
 
 /// The time ranges on offer, as the API spells them, with their labels and lengths in minutes.
 const RANGES: [(&str, &str, i64); 5] =
     [("15m", "15 min", 15), ("1h", "1 h", 60), ("6h", "6 h", 360), ("24h", "24 h", 1440), ("72h", "3 d", 4320)];
-/// Maximum number of rows for current instances, and for former ones.
+/// Maximum number of rows for current instances, and for former ones. Links lead to the others.
 const ROWS_MAX: usize = 40;
 /// Maximum number of changes that a timeline is built from. Earlier times are shown as unknown.
 const CHANGES_MAX: usize = 1000;
@@ -35,6 +36,14 @@ pub(crate) struct StateTimeline {
     start: Timestamp,
 }
 
+/// The rows of a list that are drawn.
+struct RowWindow {
+    /// The query parameter with the number of rows to skip.
+    parameter: &'static str,
+    range: Range<usize>,
+    all: usize,
+}
+
 impl StateTimeline {
     /// Loads the changes of a service, and the node-level changes of its current and former nodes.
     pub(crate) async fn of_service(
@@ -43,8 +52,9 @@ impl StateTimeline {
         failing_since: Option<Timestamp>,
     ) -> Self {
         let load = async {
-            let mut page = history::read(&request.api, CHANGES_MAX, &[("service", request.name())]).await?;
-            let mut nodes: BTreeSet<_> = instances.iter().take(ROWS_MAX).map(|it| it.node.node.as_str()).collect();
+            let mut page = history::read_for_section(&request.api, CHANGES_MAX, &[("service", request.name())]).await?;
+            let shown = &instances[RowWindow::of(request, "rows", instances.len()).range];
+            let mut nodes: BTreeSet<_> = shown.iter().map(|it| it.node.node.as_str()).collect();
             for change in page.changes.iter().filter(|change| !change.node.is_empty()) {
                 if nodes.len() < 2 * ROWS_MAX {
                     nodes.insert(&change.node);
@@ -59,7 +69,7 @@ impl StateTimeline {
             filters.extend(nodes.into_iter().map(|node| ("node", node)));
             let of_nodes = history::read(&request.api, CHANGES_MAX, &filters).await?;
             page.retained_since = complete_since(&page).max(complete_since(&of_nodes));
-            page.older = None;
+            page.older = page.older.or(of_nodes.older);
             let is_relevant = |change: &ChangeEntry| change.service.is_empty() && !change.node.is_empty();
             page.changes.extend(of_nodes.changes.into_iter().filter(is_relevant));
             page.changes.sort_by_key(|change| std::cmp::Reverse((change.time, change.index)));
@@ -70,7 +80,8 @@ impl StateTimeline {
 
     /// Loads the changes on a node.
     pub(crate) async fn of_node(request: &PageRequest, failing_since: Option<Timestamp>) -> Self {
-        Self::new(request, history::read(&request.api, CHANGES_MAX, &[("node", request.name())]).await, failing_since)
+        let page = history::read_for_section(&request.api, CHANGES_MAX, &[("node", request.name())]).await;
+        Self::new(request, page, failing_since)
     }
 
     /// Uses the requested range, or else the shortest one that shows the start of the current failure.
@@ -112,27 +123,33 @@ impl StateTimeline {
     ) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let row = |node, id, current| StateRow::replay(node, id, current, page).clipped(self.start, known_since);
-        let shown = &instances[..instances.len().min(ROWS_MAX)];
+        let window = RowWindow::of(request, "rows", instances.len());
         let is_current = |node: &str, id: &str| instances.iter().any(|it| it.node.node == node && it.service.id == id);
         let in_range = page.changes.iter().filter(|change| change.time >= Some(known_since));
         let former = in_range.filter(|it| !it.service_id.is_empty() && !is_current(&it.node, &it.service_id));
         let former: BTreeSet<_> = former.map(|change| (change.service_id.as_str(), change.node.as_str())).collect();
-        let rows: Vec<_> = former.iter().take(ROWS_MAX).map(|(id, node)| row(node, id, None)).collect();
+        let rows: Vec<_> = former.iter().map(|(id, node)| row(node, id, None)).collect();
+        let former_window = RowWindow::of(request, "former", former.len());
+        let has_all_former = page.older.is_none() || known_since == self.start;
 
         html! {
-            div.timeline {
-                @for instance in shown {
+            div #timeline.timeline {
+                @for instance in &instances[window.range.clone()] {
                     @let id = &instance.service.id;
                     @let node = &instance.node.node;
                     (self.instance_row(request, page, node, id, &row(node, id, Some(instance))))
                 }
+                (window.links(request))
                 @if !rows.is_empty() {
-                    details {
+                    details open[former_window.range.start > 0] {
                         summary.row {
-                            span { (counted(former.len(), "former instance", "former instances")) }
+                            span { @if !has_all_former { "At least " } (counted(former.len(), "former instance", "former instances")) }
                             (self.bar(request, &StateRow::merge(rows.iter()), html! {}))
                         }
-                        @for ((id, node), row) in former.iter().zip(&rows) { (self.instance_row(request, page, node, id, row)) }
+                        @for ((id, node), row) in former.iter().zip(&rows).skip(former_window.range.start).take(ROWS_MAX) {
+                            (self.instance_row(request, page, node, id, row))
+                        }
+                        (former_window.links(request))
                     }
                 }
                 @if suspects.iter().any(|change| change.time >= Some(self.start)) {
@@ -143,7 +160,6 @@ impl StateTimeline {
                 }
                 div.row.axis { span { "UTC" } div { @for tick in 0..TICKS { span { (self.tick_label(request, tick)) } } } }
             }
-            @if instances.len() > ROWS_MAX { p.note { (instances.len() - ROWS_MAX) " more instances are not shown." } }
         }
     }
 
@@ -204,6 +220,28 @@ impl StateTimeline {
                     }
                 }
                 (marks)
+            }
+        }
+    }
+}
+
+impl RowWindow {
+    fn of(request: &PageRequest, parameter: &'static str, all: usize) -> Self {
+        let skipped = request.query.get(parameter).and_then(|skipped| skipped.parse::<usize>().ok()).unwrap_or(0);
+        let start = skipped.min(all.saturating_sub(1)) / ROWS_MAX * ROWS_MAX;
+        Self { parameter, range: start..all.min(start + ROWS_MAX), all }
+    }
+
+    /// Renders links to the rows before and after these, if there are any.
+    fn links(&self, request: &PageRequest) -> Markup {
+        let Range { start, end } = self.range;
+        let link = |skipped: usize| format!("{}#timeline", request.link_with(self.parameter, &skipped.to_string()));
+        html! {
+            @if self.all > ROWS_MAX {
+                p.other-rows {
+                    @if start > 0 { a href=(link(start - ROWS_MAX)) { (grouped(start)) " previous instances" } " " }
+                    @if end < self.all { a href=(link(end)) { (counted(self.all - end, "more instance", "more instances")) } }
+                }
             }
         }
     }

@@ -16,6 +16,7 @@ use tribune_history::{
     PastChange, PastEvent, StatusSince,
 };
 
+mod outages;
 mod purge;
 
 const HOUR: u64 = 3_600_000;

@@ -3,11 +3,12 @@
 use std::time::SystemTime;
 
 use tribune_api::summary::ServiceSummary;
-use tribune_api::timestamp::format_rfc3339;
+use tribune_api::timestamp::{format_rfc3339, format_rfc3339_millis};
+use tribune_core::acl::{Access, Resource};
 use tribune_core::check::is_maintenance_check;
-use tribune_core::state::{ServiceView, View};
-use tribune_core::{Check, HealthStatus, NodeName, Timestamp, Versioned};
-use tribune_history::History;
+use tribune_core::state::{InstanceView, ServiceView, View};
+use tribune_core::{Authority, Check, FoldedName, HealthStatus, NodeName, Timestamp, Versioned};
+use tribune_history::{History, StatusSince};
 
 /// Counts the instances of a service by status.
 pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, history: &History) -> ServiceSummary {
@@ -32,7 +33,49 @@ pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, histo
     }
 
     summary.since = if summary.warning + summary.critical > 0 { failing } else { planned }.map(format_rfc3339);
+    if summary.is_down() {
+        add_outage(&mut summary, view, history);
+    }
     summary
+}
+
+/// Summarizes one service. One without instances has a summary for as long as the start of its outage is known.
+pub(crate) fn summarize_named_service(view: View<'_>, name: &str, history: &History) -> Option<ServiceSummary> {
+    if let Some(service) = view.service(name) {
+        return Some(summarize_service(view, &service, history));
+    }
+
+    // Rules match the exact spelling, so a service that exists may be hidden from a caller that can read `name`.
+    let exists = view.state().view(&Authority::Unrestricted).service(name).is_some();
+    let caller = view.authority();
+    if exists || !caller.allows(Resource::Service, name, Access::Read) || !caller.may_read_some(Resource::Node) {
+        return None;
+    }
+    let mut summary = ServiceSummary { name: name.to_owned(), ..ServiceSummary::default() };
+    add_outage(&mut summary, view, history);
+    summary.down_since.is_some().then_some(summary)
+}
+
+/// Adds the start of the outage to the summary of a service without a usable instance.
+fn add_outage(summary: &mut ServiceSummary, view: View<'_>, history: &History) {
+    let now = SystemTime::now().into();
+    if let Some(start) = history.outage_start(view.state(), &FoldedName::new(&summary.name), now) {
+        summary.down_since = Some(format_rfc3339_millis(start.time));
+        summary.down_index = Some(start.index.0);
+        return;
+    }
+
+    // This server has restarted since, or the caller cannot see the usable instances. The last failure has to do.
+    let failures = view.instances(&summary.name).filter_map(|instance| critical_since(&instance, history, now));
+    let last = failures.max_by_key(|since| since.time());
+    summary.down_since = last.and_then(StatusSince::exact).map(format_rfc3339_millis);
+}
+
+/// Returns when the first of an instance's critical checks became critical.
+fn critical_since(instance: &InstanceView<'_>, history: &History, now: Timestamp) -> Option<StatusSince> {
+    let checks = instance.node_checks().chain(instance.own_checks());
+    let critical = checks.filter(|check| check.value.status == HealthStatus::Critical);
+    critical.map(|check| history.since(&instance.node.value.name, check, now)).min_by_key(|since| since.time())
 }
 
 /// Returns whether a check currently holds its node or instance in maintenance.

@@ -22,7 +22,7 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedScope, remote_read_error};
 use crate::read::list_filter::ListFilter;
-use crate::read::service_summary::{failing_since, is_maintenance, summarize_service};
+use crate::read::service_summary::{failing_since, is_maintenance, summarize_named_service, summarize_service};
 use crate::response::JsonBody;
 use crate::routing::get;
 use crate::server_context::ServerContext;
@@ -36,6 +36,10 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
+    if let Some(name) = read.query.get_non_empty("service") {
+        return Box::pin(list_named_service(&read, name.to_owned())).await;
+    }
+
     if read.query.has_flag("indexes") {
         return Box::pin(list_service_indexes(read)).await;
     }
@@ -61,6 +65,18 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         response.headers_mut().remove(headers::INDEX);
     }
     Ok(response)
+}
+
+/// Lists only the service `name`, even if its last instance has been deregistered.
+async fn list_named_service(read: &DatacenterRead, name: String) -> Result<Response, Error> {
+    if read.query.has_flag("brief") || read.query.has_flag("indexes") {
+        return Err(ApiError::bad_request("Cannot specify ?service with ?brief or ?indexes").into());
+    }
+    let history = read.context.dc.replica.history().clone();
+    let mut query = CacheableQuery::new("/v1/tribune/services", "", Topic::Catalog);
+    query.add_parameter("service", &name);
+    read.respond(query, move |view, layout| json::list_to_vec(summarize_named_service(view, &name, &history), layout))
+        .await
 }
 
 /// Lists the services of another datacenter in the brief form, from the cache of remote services.

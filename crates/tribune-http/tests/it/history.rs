@@ -228,6 +228,28 @@ async fn service_summaries_follow_changes() {
 }
 
 #[tokio::test]
+async fn a_summary_counts_an_outage_from_the_loss_of_the_last_usable_instance() {
+    let node = TestNode::start().await;
+    let summary = async || node.get("/v1/tribune/services?service=web").await.json();
+    assert_eq!(summary().await, json!([]));
+    node.put_ok("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"web"}}"#).await;
+    set_check(&node, "critical").await;
+    assert_eq!(summary().await[0].get("DownSince"), None);
+
+    node.put_ok("/v1/catalog/deregister", r#"{"Node":"a"}"#).await;
+    let down = summary().await;
+    assert_eq!(down, node.get("/v1/tribune/services").await.json());
+    let removal = node.get("/v1/tribune/history?reverse&limit=1").await.json()["Changes"][0].clone();
+    assert_eq!((&down[0]["DownSince"], &down[0]["DownIndex"]), (&removal["Time"], &removal["Index"]));
+
+    node.put_ok("/v1/catalog/deregister", r#"{"Node":"far"}"#).await;
+    let gone = summary().await;
+    assert_eq!((&gone[0]["Critical"], &gone[0]["DownSince"]), (&json!(0), &removal["Time"]));
+    assert_eq!(node.get("/v1/tribune/services").await.json(), json!([]));
+    assert_eq!(node.get("/v1/tribune/services?service=web&brief").await.status_and_text().0, 400);
+}
+
+#[tokio::test]
 async fn summaries_count_maintenance_apart_from_failures() {
     let node = TestNode::start().await;
     set_check(&node, "critical").await;

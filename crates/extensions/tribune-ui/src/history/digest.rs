@@ -7,7 +7,10 @@ use std::collections::HashMap;
 use maud::{Markup, html};
 use tribune_api::history::PastChangeKind;
 
-use super::{ChangeEntry, PAGE_CHANGES, RECENT_LINES, REPEATS_MIN, change_list, read, repeated_list};
+use super::{
+    ChangeEntry, HistoryLine, PAGE_CHANGES, RECENT_LINES, REPEATS_MIN, change_list, link, more_link, read,
+    repeated_list,
+};
 use crate::api::{ApiFailure, ApiSession};
 use crate::page_request::PageRequest;
 
@@ -22,60 +25,62 @@ const SHARE_LINES_MAX: usize = 3;
 #[derive(Debug, Default)]
 pub(crate) struct HistoryDigest {
     /// Newest first.
-    listed: Vec<ChangeEntry>,
+    listed: Vec<HistoryLine>,
     /// The newest change of each routine subject that changed often, with its number of changes, fewest first.
     repeated: Vec<(ChangeEntry, usize)>,
-    /// Whether changes were left out in favor of others.
-    has_omissions: bool,
+    /// Number of lines that were left out in favor of others.
+    omitted: usize,
+    /// Whether the history has older changes than those that were read.
+    is_truncated: bool,
 }
 
 impl HistoryDigest {
     pub(crate) async fn load(api: &ApiSession) -> Result<Self, ApiFailure> {
         let mut page = read(api, CHANGES_MAX, &[]).await?;
-        let is_truncated = page.older.is_some();
         // If this read fails, the list merely ends sooner.
-        if is_truncated && let Ok(rare) = read(api, PAGE_CHANGES, &RARE_CHANGES).await {
-            let oldest = page.changes.last().map_or(u64::MAX, |change| change.index);
-            page.changes.extend(rare.changes.into_iter().filter(|change| change.index < oldest));
+        if let Some(older) = &page.older
+            && let Ok(rare) =
+                read(api, PAGE_CHANGES, &[&RARE_CHANGES[..], &[("before", older.as_str())]].concat()).await
+        {
+            page.changes.extend(rare.changes);
         }
-
-        let mut digest = Self::select(&page.changes);
-        // A heartbeat may have pushed a change of another key out of the first read, and the second one has no keys.
-        digest.has_omissions |= is_truncated && !digest.repeated.is_empty();
-        Ok(digest)
+        page.complete_deployments(api, &[]).await;
+        Ok(Self { is_truncated: page.older.is_some(), ..Self::select(page.lines()) })
     }
 
-    /// Selects from changes that are ordered newest first.
-    fn select(changes: &[ChangeEntry]) -> Self {
+    /// Selects from lines that are ordered newest first.
+    fn select(lines: Vec<HistoryLine>) -> Self {
         let mut totals: HashMap<_, usize> = HashMap::new();
-        for change in changes {
-            *totals.entry(change.subject_id()).or_default() += 1;
+        for line in &lines {
+            *totals.entry(line.newest().subject_id()).or_default() += 1;
         }
 
         let mut digest = Self::default();
         let mut seen: HashMap<_, usize> = HashMap::new();
         let mut routine_lines = 0;
-        for change in changes {
+        for line in lines {
+            let change = line.newest();
             let total = totals[&change.subject_id()];
             let position = seen.entry(change.subject_id()).or_default();
             *position += 1;
             let is_routine = change.kind == PastChangeKind::Key
                 || change.kind == PastChangeKind::Session
                 || change.object == "token";
+            let has_had_its_share = *position > SHARE_LINES_MAX || (is_routine && routine_lines == SHARE_LINES_MAX);
             if is_routine && total >= REPEATS_MIN {
                 if *position == 1 {
                     digest.repeated.push((change.clone(), total));
                 }
-            } else if *position > SHARE_LINES_MAX || (is_routine && routine_lines == SHARE_LINES_MAX) {
-                digest.has_omissions = true;
-            } else if digest.listed.len() < PAGE_CHANGES {
+            } else if has_had_its_share || digest.listed.len() == RECENT_LINES {
+                digest.omitted += 1;
+            } else {
                 routine_lines += usize::from(is_routine);
-                digest.listed.push(change.clone());
+                digest.listed.push(line);
             }
         }
 
         digest.repeated.sort_by_key(|(_, count)| *count);
-        digest.has_omissions |= digest.repeated.len() > SHARE_LINES_MAX;
+        digest.omitted += digest.repeated.iter().skip(SHARE_LINES_MAX).map(|(_, count)| count).sum::<usize>();
         digest.repeated.truncate(SHARE_LINES_MAX);
         digest
     }
@@ -83,9 +88,11 @@ impl HistoryDigest {
     pub(crate) fn render(&self, request: &PageRequest) -> Markup {
         html! {
             @if self.listed.is_empty() && self.repeated.is_empty() { p.note { "No recent changes are visible." } }
-            @if !self.listed.is_empty() { (change_list(request, &self.listed, RECENT_LINES)) }
-            @if !self.repeated.is_empty() { (repeated_list(request, &self.repeated)) }
-            @if self.has_omissions { p.note { "Some changes are left out. Select View all to see them." } }
+            @if !self.listed.is_empty() { (change_list(request, &self.listed)) }
+            @if !self.repeated.is_empty() { (repeated_list(request, &self.repeated, !self.is_truncated)) }
+            @if self.omitted > 0 || self.is_truncated {
+                p.note { (more_link(&link(request, &[]), self.omitted, !self.is_truncated)) }
+            }
         }
     }
 }
@@ -113,9 +120,9 @@ mod tests {
             let mut changes: Vec<_> = (0..200).map(churn).collect();
             changes.push(ChangeEntry { kind: PastChangeKind::Leader, ..ChangeEntry::default() });
 
-            let digest = HistoryDigest::select(&changes);
+            let digest = HistoryDigest::select(changes.iter().map(HistoryLine::single).collect());
             assert_eq!((digest.listed.len(), digest.repeated.len()), expected, "{kind}, {subjects}");
-            assert_eq!(digest.listed.last().unwrap().kind, PastChangeKind::Leader);
+            assert_eq!(digest.listed.last().unwrap().newest().kind, PastChangeKind::Leader);
         }
     }
 }

@@ -3,20 +3,28 @@
 
 use std::collections::{HashMap, HashSet};
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use tribune_api::history::{ChangeAction, PastChangeKind};
 
 use super::entry::{ChangeEntry, author};
-use crate::components::counted;
+use super::{link, more_link};
+use crate::components::{counted, grouped};
 use crate::page_request::PageRequest;
 
 /// The longest pause between two steps of one deployment.
 const PAUSE_MAX: SignedDuration = SignedDuration::from_mins(2);
+/// Maximum number of changes that a deployment expands to. The history page lists the rest.
+const STEPS_SHOWN_MAX: usize = 50;
 
-/// The changes that share a line, oldest first. There is at least one.
+/// The changes that share a line.
 #[derive(Debug)]
-pub(super) struct HistoryLine<'a>(Vec<&'a ChangeEntry>);
+pub(crate) struct HistoryLine {
+    /// Oldest first. There is at least one.
+    changes: Vec<ChangeEntry>,
+    /// Whether this is a deployment that may have further steps, which were not read.
+    pub(super) is_partial: bool,
+}
 
 /// A deployment that may continue.
 struct OpenRollout<'a> {
@@ -26,23 +34,22 @@ struct OpenRollout<'a> {
 }
 
 /// Groups changes into lines. Both are ordered newest first, and a deployment has the place of its last step.
-pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
-    let mut lines: Vec<(usize, HistoryLine<'_>)> = Vec::new();
+pub(super) fn fold<'a>(changes: impl IntoIterator<Item = &'a ChangeEntry>) -> Vec<HistoryLine> {
+    let changes: Vec<_> = changes.into_iter().collect();
+    let mut lines: Vec<(usize, HistoryLine)> = Vec::new();
     let mut open: HashMap<&str, OpenRollout<'_>> = HashMap::new();
-    for (position, change) in changes.iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
-        let is_step = change.kind == PastChangeKind::Instance;
+    for (position, change) in changes.into_iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
+        let is_step = is_step(change);
         let instance = (change.node.as_str(), change.service_id.as_str());
         let continued = open.get(change.service.as_str()).filter(|rollout| {
-            let pause =
-                lines[rollout.line].1.newest().time.zip(change.time).map(|(last, now)| now.duration_since(last));
-            pause.is_some_and(|pause| pause <= PAUSE_MAX)
+            are_close(lines[rollout.line].1.newest().time, change.time)
                 && (is_step || rollout.starting.contains(&instance) && is_startup(change))
         });
 
         let line = match continued.map(|rollout| rollout.line) {
             Some(line) => line,
             None => {
-                lines.push((position, HistoryLine(Vec::new())));
+                lines.push((position, HistoryLine { changes: Vec::new(), is_partial: false }));
                 open.extend(is_step.then(|| {
                     (change.service.as_str(), OpenRollout { line: lines.len() - 1, starting: HashSet::new() })
                 }));
@@ -53,7 +60,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
             lines[line].0 = position;
         }
 
-        lines[line].1.0.push(change);
+        lines[line].1.changes.push(change.clone());
         match open.get_mut(change.service.as_str()) {
             Some(rollout) if is_step => drop(rollout.starting.insert(instance)),
             // Once an instance has failed, its recovery is news.
@@ -66,42 +73,51 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
+/// Returns whether two times are close enough for successive steps of a deployment.
+pub(super) fn are_close(one: Option<Timestamp>, other: Option<Timestamp>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one.duration_since(other).abs() <= PAUSE_MAX)
+}
+
+/// Returns whether a change can be a step of a deployment.
+pub(super) fn is_step(change: &ChangeEntry) -> bool {
+    change.kind == PastChangeKind::Instance
+}
+
 /// Returns whether a check change is a normal part of an instance's start.
-fn is_startup(change: &ChangeEntry) -> bool {
+pub(super) fn is_startup(change: &ChangeEntry) -> bool {
     let has_failed = change.to != "passing" && (change.what != ChangeAction::Added || !change.output.is_empty());
     change.kind == PastChangeKind::Check && !change.is_maintenance() && !has_failed
 }
 
-impl HistoryLine<'_> {
+impl HistoryLine {
+    /// Returns a line with only this change.
+    pub(super) fn single(change: &ChangeEntry) -> Self {
+        Self { changes: vec![change.clone()], is_partial: false }
+    }
+
+    /// Returns the changes, oldest first.
+    pub(super) fn changes(&self) -> &[ChangeEntry] {
+        &self.changes
+    }
+
     /// Returns the change that gives the line its time: the only one, or the last step of a deployment.
-    pub(super) fn newest(&self) -> &ChangeEntry {
-        self.0.iter().rfind(|change| change.kind == PastChangeKind::Instance).unwrap_or(&self.0[0])
+    pub(crate) fn newest(&self) -> &ChangeEntry {
+        self.changes.iter().rfind(|change| is_step(change)).unwrap_or(&self.changes[0])
+    }
+
+    pub(crate) fn is_deployment(&self) -> bool {
+        self.changes.iter().filter(|change| is_step(change)).nth(1).is_some()
     }
 
     pub(super) fn render(&self, request: &PageRequest) -> Markup {
-        let first = self.0[0];
-        let steps = self.0.iter().filter(|change| change.kind == PastChangeKind::Instance);
-        let count = |action: ChangeAction| steps.clone().filter(|change| change.what == action).count();
-        let counts = [
-            ("registered", count(ChangeAction::Added)),
-            ("updated", count(ChangeAction::Changed)),
-            ("deregistered", count(ChangeAction::Removed)),
-        ];
-        let counts = counts.iter().filter(|(_, count)| *count > 0).enumerate().map(|(at, (action, count))| match at {
-            0 => format!("{} {action}", counted(*count, "instance", "instances")),
-            _ => format!("{count} {action}"),
-        });
-
+        let first = &self.changes[0];
         html! {
             li data-key={ "change " (first.cursor) } {
                 (clock(self.newest()))
                 @if let Some(condition) = first.condition() { (condition.sign()) } @else { span.sign.event aria-hidden="true" {} }
                 div.what {
-                    @if steps.clone().count() > 1 {
-                        details {
-                            summary { "Deployment of " strong { (first.service) } ": " (counts.collect::<Vec<_>>().join(", ")) }
-                            ol.steps { @for change in self.0.iter().rev() { li { (clock(change)) " " (change.sentence(request)) } } }
-                        }
+                    @if self.is_deployment() {
+                        details { summary { "Deployment of " strong { (first.service) } ": " (self.counts()) } (self.steps(request)) }
                     } @else {
                         (first.sentence(request)) " "
                         @if first.has_difference() { details.diff { summary { "Diff" } (first.difference()) } }
@@ -112,9 +128,40 @@ impl HistoryLine<'_> {
         }
     }
 
+    /// Says how many instances a deployment has affected. One that was updated twice counts once.
+    fn counts(&self) -> String {
+        let bound = if self.is_partial { "at least " } else { "" };
+        let mut counts = Vec::new();
+        for (action, verb) in [
+            (ChangeAction::Added, "registered"),
+            (ChangeAction::Changed, "updated"),
+            (ChangeAction::Removed, "deregistered"),
+        ] {
+            let steps = self.changes.iter().filter(|change| is_step(change) && change.what == action);
+            let count = steps.map(|step| (&step.node, &step.service_id)).collect::<HashSet<_>>().len();
+            if count > 0 {
+                let count = if counts.is_empty() { counted(count, "instance", "instances") } else { grouped(count) };
+                counts.push(format!("{bound}{count} {verb}"));
+            }
+        }
+        counts.join(", ")
+    }
+
+    /// Renders the newest changes of a deployment, and a link to the others.
+    fn steps(&self, request: &PageRequest) -> Markup {
+        let (omitted, shown) = self.changes.split_at(self.changes.len().saturating_sub(STEPS_SHOWN_MAX));
+        html! {
+            ol.steps { @for change in shown.iter().rev() { li { (clock(change)) " " (change.sentence(request)) } } }
+            @if let Some(next) = omitted.last() {
+                @let filters = [("service", next.service.as_str()), ("before", next.cursor.as_str()), ("fold", "no")];
+                (more_link(&link(request, &filters), omitted.len(), !self.is_partial))
+            }
+        }
+    }
+
     /// Renders the first author, and says so if there are others.
     fn authors(&self, request: &PageRequest) -> Markup {
-        let mut authors = self.0.iter().filter_map(|change| change.author.as_ref());
+        let mut authors = self.changes.iter().filter_map(|change| change.author.as_ref());
         let Some(first) = authors.next() else { return html! {} };
         html! { div.by { (author(request, first)) @if authors.any(|it| it.accessor_id != first.accessor_id) { " and others" } } }
     }
@@ -149,7 +196,7 @@ mod tests {
             }
         };
         let changes: Vec<_> = steps.iter().rev().map(parse).collect();
-        fold(&changes).iter().rev().map(|line| line.0.len()).collect()
+        fold(&changes).iter().rev().map(|line| line.changes.len()).collect()
     }
 
     #[test]
@@ -163,6 +210,18 @@ mod tests {
             "500 instance removed web-2",
         ];
         assert_eq!(line_sizes(&steps), [1, 4, 1]);
+    }
+
+    #[test]
+    fn an_instance_that_is_updated_again_counts_once() {
+        let update = |id: &str| ChangeEntry {
+            time: Some(Timestamp::UNIX_EPOCH),
+            kind: PastChangeKind::Instance,
+            what: ChangeAction::Changed,
+            service_id: id.to_owned(),
+            ..ChangeEntry::default()
+        };
+        assert_eq!(fold(&["web-1", "web-2", "web-1"].map(update))[0].counts(), "2 instances updated");
     }
 
     #[test]

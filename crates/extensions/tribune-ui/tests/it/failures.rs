@@ -82,7 +82,10 @@ async fn a_heartbeat_key_does_not_fill_the_history_of_the_overview() {
         }),
     ];
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
-    assert!(text.contains("s2 became leader") && text.contains("Key beat was changed (500 changes)"), "{text}");
+    assert!(
+        text.contains("s2 became leader") && text.contains("Key beat was changed (at least 500 changes)"),
+        "{text}"
+    );
     assert_eq!(text.matches("beat").count(), 1, "{text}");
     assert!(text.contains("Some changes are left out"), "{text}");
 }
@@ -127,4 +130,68 @@ async fn the_map_distinguishes_an_unreachable_datacenter_from_a_failed_service()
     let unreachable = between(&page, "<title>dc2: unreachable", "</a>");
     assert!(failed.contains("sign bad") && !failed.contains("unreached"), "{failed}");
     assert!(unreachable.contains("unreached") && !unreachable.contains("bad"), "{unreachable}");
+}
+
+fn registration(number: usize, minutes: i64) -> Value {
+    json!({"Cursor": format!("{number}.0"), "Kind": "instance", "What": "added", "Node": "n1", "Service": "web",
+        "ServiceID": format!("web-{number}"), "Time": minutes_ago(minutes)})
+}
+
+const NEWEST_STEPS: (&str, fn() -> Value) =
+    ("/v1/tribune/history", || json!({"Older": "8.0", "Changes": [registration(10, 1), registration(9, 1)]}));
+
+#[tokio::test]
+async fn a_deployment_is_counted_back_to_its_first_step() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
+        ("/v1/tribune/history?reverse&limit=100&kind=check", || json!({})),
+        // The last of these belongs to an earlier deployment.
+        (
+            "/v1/tribune/history?reverse&limit=1000&kind=instance&before=9.0",
+            || json!({"Changes": [registration(9, 1), registration(8, 2), registration(7, 3), registration(6, 9)]}),
+        ),
+        NEWEST_STEPS,
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
+    assert!(text.contains("web : 4 instances registered") && !text.contains("web-6"), "{text}");
+}
+
+#[tokio::test]
+async fn a_count_that_cannot_be_completed_is_a_lower_bound() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/tribune/history?reverse&limit=1000&kind=instance", || json!(500)),
+        ("/v1/tribune/history?reverse&limit=1000&before", || json!(500)),
+        NEWEST_STEPS,
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1/history").await);
+    assert!(text.contains("at least 2 instances registered"), "{text}");
+}
+
+#[tokio::test]
+async fn a_history_section_counts_the_lines_that_it_omits() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/health/service/", || json!([{"Service": {"ID": "web-1"}}])),
+        (
+            "/v1/tribune/history?reverse&limit=1000&service=web",
+            || json!({"Changes": (0..15).map(|at| registration(20 - at, 3 * at as i64)).collect::<Vec<_>>()}),
+        ),
+        NODE_CHANGES,
+    ];
+    let page = Site::over(RESPONSES).get("/ui/dc1/services/web").await.text;
+    assert!(page.contains("history?service=web&amp;before=8.0\">3 more</a>"), "{page}");
+}
+
+#[tokio::test]
+async fn the_removal_of_the_last_node_stands_in_for_an_unknown_start_of_the_outage() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/health/service/", || json!([])),
+        ("/v1/tribune/history?reverse&limit=1000&service=web", || json!({"Changes": [registration(1, 9)]})),
+        (
+            NODE_CHANGES.0,
+            || json!({"Changes": [{"Cursor": "gone", "Index": 5, "Kind": "node", "What": "removed", "Node": "n1", "Time": minutes_ago(2)}]}),
+        ),
+        (changes_before!("gone"), || json!({"Changes": [key_change("pool", 4)]})),
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1/services/web").await);
+    assert!(between(&text, "Changes before the failure at", "History").contains("Key pool"), "{text}");
 }

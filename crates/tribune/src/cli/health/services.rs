@@ -39,7 +39,7 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
 }
 
 fn cells(&ServiceWithVerdict { summary, status }: &ServiceWithVerdict<'_>, now: Timestamp) -> Vec<String> {
-    let since = match summary.since.as_ref().and_then(|since| since.parse().ok()) {
+    let since = match summary.status_since().and_then(|since| since.parse().ok()) {
         _ if ServiceVerdict::of(summary) == ServiceVerdict::Healthy => String::new(),
         Some(since) => format_age(since, now),
         None => "unknown".to_owned(),
