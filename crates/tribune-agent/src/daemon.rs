@@ -167,6 +167,7 @@ impl Daemon {
                 authorities,
                 tokens,
                 sources,
+                request_runtime: request_runtime.clone(),
             };
 
             let stop_serving = CancellationToken::new();

@@ -6,6 +6,7 @@ mod agent_self;
 mod alerts;
 mod auto_reload;
 mod debug_config;
+mod dns_preview;
 mod enrollment;
 mod events;
 mod external_checks;
@@ -44,6 +45,7 @@ use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use serde_json::Value;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
@@ -116,6 +118,8 @@ pub(crate) struct RunningParts {
     pub(crate) tokens: Arc<AgentTokenStore>,
     /// The configuration sources. `None` if the node cannot be reloaded.
     pub(crate) sources: Option<ConfigSources>,
+    /// The runtime that serves clients.
+    pub(crate) request_runtime: Handle,
 }
 
 /// Tag added to listed members, with the reason this node has no connection to them.
@@ -321,7 +325,8 @@ impl RunningNode {
 
         let api = self.parts.frontend.clone().into_page_api();
         let sessions = self.ui_sessions.clone();
-        let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
+        let ui =
+            settings.ui_path.clone().map(|path| WebInterface::new(api, self.dns_for_ui(), sessions, &settings, path));
         let idle_guard = match &self.parts.role {
             RunningRole::Server(server, _) => Some(tribune_takeover::IdleCopyGuard(server.replica.clone())),
             RunningRole::Client(_) => None,

@@ -117,7 +117,7 @@ impl DnsHandler {
         verdict
     }
 
-    async fn find_answer(&self, request: &Request, context: &mut DnsContext) -> DnsAnswer {
+    pub(crate) async fn find_answer(&self, request: &Request, context: &mut DnsContext) -> DnsAnswer {
         let query = match DnsQuery::new(request) {
             Ok(query) => query,
             Err(code) => return DnsAnswer::Prepared(PreparedAnswer::from_code(code)),

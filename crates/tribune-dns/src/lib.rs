@@ -50,7 +50,10 @@ mod https;
 
 mod server;
 
+mod preview;
+
 pub use config::{Config, DnsRateLimit, LiveDnsConfig, RecursorStrategy, private_networks};
+pub use preview::DnsPreview;
 pub use rate_limit::LimitedDnsClient;
 pub use server::DnsServer;
 pub use sockets::DnsSockets;

@@ -27,6 +27,7 @@ use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
 use crate::config::{Config, LiveDnsConfig};
 use crate::permits::{DnsPermit, DnsPermits};
 use crate::prepared_answer::PreparedAnswer;
+use crate::preview::PreviewRecorder;
 use crate::query::{DnsQuery, client_subnet, transport_of};
 use crate::rate_limit::ResponseRateLimiter;
 use crate::recursors::RecursorClient;
@@ -65,6 +66,8 @@ pub(crate) struct DnsResolver {
     unusable: UnusableRegistrationLog,
     /// The latency of reverse lookups.
     reverse_time: Histogram,
+    /// Set if this resolver serves one preview instead of clients.
+    pub(crate) preview: Option<Arc<PreviewRecorder>>,
 }
 
 /// The context in which a query is answered.
@@ -127,6 +130,7 @@ impl DnsResolver {
             unusable: UnusableRegistrationLog::new(),
             config,
             reverse_time: metrics::histogram!("dns.ptr_query"),
+            preview: None,
         }
     }
 
@@ -385,7 +389,10 @@ impl DnsResolver {
     }
 
     fn prepare(&self, draft: &AnswerDraft, query: DnsQuery<'_>) -> Arc<PreparedAnswer> {
-        self.unusable.report(&draft.unusable);
+        match &self.preview {
+            Some(recorder) => recorder.note_draft(draft),
+            None => self.unusable.report(&draft.unusable),
+        }
         PreparedAnswer::new(draft, query.lowercase_name()).map(Arc::new).unwrap_or_else(|error| {
             debug!(%error, "failed to convert DNS records");
             PreparedAnswer::from_code(ResponseCode::ServFail)

@@ -1,5 +1,7 @@
 //! What a server needs from its cache of other datacenters. `CatalogMirror` in `tribune-federation` implements it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tribune_core::federation::RemoteCatalogs;
@@ -26,6 +28,9 @@ pub trait MirroredCatalogs: RemoteCatalogs {
 
     /// Returns a resolver that has `datacenter` itself resolve a lookup, such as one of its prepared queries.
     fn resolver_in(&self, datacenter: DatacenterName) -> RemoteCatalog;
+
+    /// Returns the same cache, for reads that other datacenters must not count as uses of their services.
+    fn to_inspecting(&self) -> Arc<dyn MirroredCatalogs>;
 
     /// Serves an encoded `/rpc/prefetch` request from another server of this datacenter.
     fn handle_prefetch(&self, request: &[u8]) -> Result<(), ForwardError>;

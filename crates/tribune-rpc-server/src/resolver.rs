@@ -82,6 +82,12 @@ impl ServerResolver {
         Self { foreign: Some(foreign), ..self }
     }
 
+    /// Returns a resolver whose lookups other datacenters do not count as uses of their services.
+    #[must_use]
+    pub fn for_inspection(&self) -> Self {
+        Self { mirror: self.mirror().map(MirroredCatalogs::to_inspecting), ..self.clone() }
+    }
+
     pub(crate) fn mirror(&self) -> Option<&dyn MirroredCatalogs> {
         self.mirror.as_deref()
     }

@@ -36,9 +36,16 @@ pub(crate) struct FollowedLookup {
     slices: Vec<FollowedSlice>,
     /// The encoded size of everything but the records.
     extra_bytes: usize,
+    /// Whether the next version is requested as an [inspection](LookupRequest::is_inspection).
+    is_inspection: bool,
 }
 
 impl FollowedLookup {
+    /// Returns the start of a lookup that is fetched once, and only to be displayed.
+    pub(crate) fn for_inspection() -> Self {
+        Self { is_inspection: true, ..Self::default() }
+    }
+
     /// Returns the approximate encoded size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let slices: usize = self.slices.iter().map(FollowedSlice::bytes).sum();
@@ -155,7 +162,14 @@ impl FollowedLookup {
             }
         }
         let held = self.held(lookup);
-        LookupRequest { lookup: lookup.clone(), known: self.version, cursors, wait_ms: calls::wait_ms(wait), held }
+        LookupRequest {
+            lookup: lookup.clone(),
+            known: self.version,
+            cursors,
+            wait_ms: calls::wait_ms(wait),
+            held,
+            is_inspection: self.is_inspection,
+        }
     }
 
     fn apply(&self, lookup: &Lookup, response: LookupResponse, authority: &Authority) -> Result<Self, SliceError> {
@@ -224,6 +238,7 @@ impl FollowedLookup {
             aged_at: None,
             slices,
             extra_bytes,
+            is_inspection: false,
         })
     }
 }

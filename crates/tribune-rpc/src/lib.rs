@@ -10,6 +10,7 @@ mod followed_lookup;
 mod followed_slice;
 pub mod forward;
 
+mod inspecting_resolver;
 mod remote_catalog;
 mod remote_resolver;
 mod uplink;
@@ -22,6 +23,7 @@ pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, accept_reported_origin, write_origin};
 pub use forward::response_body::{StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 pub use forward::target::{is_api_path, remote_datacenter};
+pub use inspecting_resolver::InspectingResolver;
 pub use remote_catalog::RemoteCatalog;
 pub use uplink::Uplink;
 pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};

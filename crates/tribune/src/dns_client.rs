@@ -15,14 +15,14 @@ const RESPONSE_BYTES_MAX: u16 = 1232;
 
 /// The answer to an SRV query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SrvAnswer {
+pub(crate) struct SrvPorts {
     pub(crate) code: ResponseCode,
     /// Ports of the instances, in order.
     pub(crate) ports: Vec<u16>,
 }
 
 /// Queries the SRV records of `name`.
-pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
+pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvPorts> {
     let mut query = Message::query();
     query.add_query(Query::query(Name::from_ascii(name)?, RecordType::SRV));
     // Without EDNS, an agent returns only three of the instances.
@@ -37,7 +37,7 @@ pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Dur
     let mut bytes = [0; RESPONSE_BYTES_MAX as usize];
     let length = timeout(timeout_after, socket.recv(&mut bytes)).await.context("timed out")??;
     let (code, ports) = decode_answer(query.id, &bytes[..length])?;
-    Ok(SrvAnswer { code, ports })
+    Ok(SrvPorts { code, ports })
 }
 
 fn decode_answer(id: u16, bytes: &[u8]) -> anyhow::Result<(ResponseCode, Vec<u16>)> {

@@ -16,6 +16,9 @@ const ALERTS: &str = include_str!("../../../configs/monitoring/alerts.yml");
 const NOISE: [&str; 2] = ["slow-disk", "slow-link"];
 /// Kinds for which the overview has a row for each service or node, instead of a notice.
 const LISTED: [&str; 3] = ["services-down", "checks-critical", "nodes-unreachable"];
+/// The notice of one problem, and the one that has a lost quorum with the problems that come with it.
+const PROBLEM_NOTICE: &str = r#"(?s)<p class="notice problem [a-z]+">.*?(<strong>.*?)</p>"#;
+const OUTAGE_NOTICE: &str = r#"(?s)<div class="notice bad outage"[^>]*>(.*?)</div>"#;
 
 /// An operator with a terminal, a browser and a metrics scraper, all directed at one server.
 struct ServerObserver<'a> {
@@ -43,9 +46,10 @@ impl<'a> ServerObserver<'a> {
         Ok(lists.concat())
     }
 
-    fn problems_in_overview(&self) -> Result<Vec<String>> {
+    /// Returns the text of the first group of each match of `pattern`.
+    fn notices_in_overview(&self, pattern: &str) -> Result<Vec<String>> {
         let page = self.page("/ui/dc1")?;
-        let notice = Regex::new(r#"(?s)<p class="notice problem [a-z]+">.*?(<strong>.*?)</p>"#)?;
+        let notice = Regex::new(pattern)?;
         let tag = Regex::new("<[^>]*>")?;
         let texts = notice.captures_iter(&page).map(|found| tag.replace_all(&found[1], "").replace("&quot;", "\""));
         Ok(texts.map(|text| normalize(&text)).collect())
@@ -68,8 +72,17 @@ impl<'a> ServerObserver<'a> {
 
         let text = |problem: &Value, field: &str| problem[field].as_str().unwrap().to_owned();
         let notices = problems.iter().filter(|problem| !LISTED.iter().any(|kind| problem["Kind"] == *kind));
-        let expected: Vec<_> = notices.map(|it| normalize(&(text(it, "What") + &text(it, "Next")))).collect();
-        let shown = self.problems_in_overview()?;
+        let outage = self.notices_in_overview(OUTAGE_NOTICE)?.concat();
+        let mut expected = Vec::new();
+        for problem in notices {
+            // The notice about a lost quorum says that in its own words, which are the same on every page.
+            let what = if problem["Kind"] == "no-leader" { String::new() } else { text(problem, "What") };
+            let notice = normalize(&(what + &text(problem, "Next")));
+            if !outage.contains(&notice) {
+                expected.push(notice);
+            }
+        }
+        let shown = self.notices_in_overview(PROBLEM_NOTICE)?;
         ensure!(shown == expected, "the overview has {shown:#?}, but status has {expected:#?}");
 
         let gauge = self.gauge()?;

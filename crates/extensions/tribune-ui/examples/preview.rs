@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         datacenter: text("Datacenter"),
         node: text("NodeName"),
         dns_domain: "consul".to_owned(),
-        dns_address: None,
+        dns: None,
         http_address: None,
         dns_only_passing: false,
         sessions: Default::default(),

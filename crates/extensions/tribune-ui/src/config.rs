@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::LoginSessions;
+use crate::{AgentDns, LoginSessions};
 
 /// The agent settings that the web UI needs.
 #[derive(Debug, Clone)]
@@ -16,8 +16,8 @@ pub struct Config {
     pub node: String,
     /// The DNS domain, without leading or trailing dots.
     pub dns_domain: String,
-    /// An address on which the agent serves DNS, if one is known.
-    pub dns_address: Option<SocketAddr>,
+    /// The agent's DNS server, or `None` if it has no port for plain DNS.
+    pub dns: Option<AgentDns>,
     /// An address on which the agent serves plain HTTP, if one is known.
     pub http_address: Option<SocketAddr>,
     /// Whether DNS omits instances in the warning state (`dns_config.only_passing`).

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use maud::{Markup, html};
+use tribune_api::diagnosis::{Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
 
 use crate::api::{ApiSession, ApiTarget, CURRENT_AGE_MAX};
@@ -15,11 +16,20 @@ use crate::duration_text::duration_text;
 use crate::federation::{FederationState, count_services_in, two_round_trips};
 use crate::layout::{Content, LayoutContext, Tab};
 use crate::page_request::PageRequest;
+use crate::problems::with_commands;
 
 /// The time that another datacenter has to name its leader, in addition to two round trips, and the limit of that sum.
 /// After that, the age of its data decides.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The problems that come with every loss of the quorum or of all servers.
+const QUORUM_LOSS_KINDS: [ProblemKind; 5] = [
+    ProblemKind::ProvisionalCatalog,
+    ProblemKind::ServerFailed,
+    ProblemKind::ServerUnhealthy,
+    ProblemKind::AgentsStalled,
+    ProblemKind::QueryFailed,
+];
 
 /// Whether data is current, or else why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +41,14 @@ pub(crate) enum DataFreshness {
     Cached,
     /// This client agent reaches none of its servers, and therefore no datacenter at all.
     NoServers,
+}
+
+/// The problems that describe why data is not current. They are one incident, and so belong in one notice.
+#[derive(Debug, Default)]
+pub(crate) struct OutageDiagnosis {
+    /// The outage itself, with its remedy.
+    cause: Option<Problem>,
+    related: Vec<Problem>,
 }
 
 impl DataFreshness {
@@ -82,16 +100,40 @@ impl DataFreshness {
     }
 }
 
+impl OutageDiagnosis {
+    /// Selects those among the problems of a page about `datacenter` that belong to its outage.
+    pub(crate) fn of(problems: &[Problem], freshness: DataFreshness, datacenter: &str) -> Self {
+        match freshness {
+            DataFreshness::Current => Self::default(),
+            DataFreshness::Cached => {
+                let is_cause =
+                    |it: &&Problem| it.kind == ProblemKind::DatacenterUnreachable && it.subject == datacenter;
+                Self { cause: problems.iter().find(is_cause).cloned(), related: Vec::new() }
+            }
+            DataFreshness::NoLeader | DataFreshness::NoServers => Self {
+                cause: problems.iter().find(|it| it.kind == ProblemKind::NoLeader).cloned(),
+                related: problems.iter().filter(|it| QUORUM_LOSS_KINDS.contains(&it.kind)).cloned().collect(),
+            },
+        }
+    }
+
+    pub(crate) fn includes(&self, problem: &Problem) -> bool {
+        self.cause.as_ref() == Some(problem) || self.related.contains(problem)
+    }
+}
+
 /// Says why a page may not show the present state. Renders nothing if it does.
 pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
     let name = if content.tab.is_about_all() { &request.site.config.datacenter } else { &request.api.datacenter };
     let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
-    let cause = match context.freshness {
-        DataFreshness::Current => return html! {},
-        DataFreshness::NoServers => html! {
+    let OutageDiagnosis { cause, related } = &content.outage;
+    let reason = match (context.freshness, cause) {
+        (DataFreshness::Current, _) => return html! {},
+        (DataFreshness::NoServers, _) => html! {
             strong { "This agent cannot reach the servers of " (request.site.config.datacenter) ". " }
         },
-        DataFreshness::Cached => html! {
+        (DataFreshness::Cached, Some(problem)) => html! { strong { (with_commands(&problem.what)) " " } },
+        (DataFreshness::Cached, None) => html! {
             strong {
                 (name) " "
                 @match cut_off.and_then(|it| Some((it, it.since.parse().ok()?))) {
@@ -100,7 +142,7 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
                 }
             }
         },
-        DataFreshness::NoLeader => html! {
+        (DataFreshness::NoLeader, _) => html! {
             strong { (name) " has no leader. " }
             "Writes fail until a majority of its servers can reach each other. "
             @if !context.provisional.is_empty() {
@@ -114,10 +156,19 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
     let age = content.age.filter(|_| context.freshness != DataFreshness::NoLeader);
 
     html! {
-        p.notice.bad[!content.explains_outage] role="status" {
-            @if !content.explains_outage { (Condition::Critical.sign()) (cause) }
-            @if let Some(age) = age { "Showing cached data from " (duration_text(age)) " ago. " }
-            @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
+        div.notice.bad.outage role="status" {
+            p {
+                (Condition::Critical.sign()) (reason)
+                @if let Some(age) = age { "Showing cached data from " (duration_text(age)) " ago. " }
+                @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
+            }
+            @if let Some(problem) = cause { p { (with_commands(&problem.next)) } }
+            @if !related.is_empty() {
+                details {
+                    summary { "Details" }
+                    @for problem in related { p { strong { (with_commands(&problem.what)) } " " (with_commands(&problem.next)) } }
+                }
+            }
         }
     }
 }

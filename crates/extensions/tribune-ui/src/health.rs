@@ -1,6 +1,6 @@
 //! The presentation of instances and checks, and the times at which checks started failing.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -8,11 +8,13 @@ use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance
 use tribune_api::health::{DEFAULT_PRIORITY, HealthCheck, HealthEntry};
 use tribune_api::history::StatusSinceBody;
 
-use crate::api::{ApiSession, ApiTarget};
+use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::components::{Condition, StatusCounts, shortened};
 
 /// ID of the check that reports whether a node's agent is reachable.
 pub(crate) const LIVENESS_CHECK: &str = "serfHealth";
+/// ID of the check that is critical in its place while a failed host keeps its locks. That one then only warns.
+const FAILED_HOLDER_CHECK: &str = "tribune-unreachable:";
 
 /// Returns the condition that a check with this ID and status stands for.
 pub(crate) fn check_condition(check_id: &str, status: &str) -> Condition {
@@ -48,7 +50,7 @@ pub(crate) trait HealthCheckExt {
     /// Renders the status with the time for which it has lasted.
     fn state(&self, since: &FailingSince, now: Timestamp) -> Markup;
 
-    /// Returns whether this is the agent liveness check.
+    /// Returns whether this is the agent liveness check, or the one that fails in its place.
     fn is_liveness(&self) -> bool;
 
     /// Returns whether this check holds its node or instance in maintenance.
@@ -94,7 +96,7 @@ impl HealthCheckExt for HealthCheck {
     }
 
     fn is_liveness(&self) -> bool {
-        self.check_id == LIVENESS_CHECK
+        self.check_id == LIVENESS_CHECK || self.check_id == FAILED_HOLDER_CHECK
     }
 
     fn is_maintenance(&self) -> bool {
@@ -202,13 +204,22 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// Returns the warning and critical checks of a datacenter, critical ones first, with the start of their outputs.
+/// Like [`read_failing_checks`], for a page that shows the statuses without them. Returns none if they are unknown.
 pub(crate) async fn failing_checks(api: &ApiSession) -> Vec<HealthCheck> {
+    read_failing_checks(api).await.unwrap_or_default()
+}
+
+/// Returns the warning and critical checks of a datacenter, critical ones first, with the start of their outputs.
+pub(crate) async fn read_failing_checks(api: &ApiSession) -> Result<Vec<HealthCheck>, ApiFailure> {
     let path = |status| ApiTarget::new("/v1/health/state").segment(status).parameter("brief", "");
-    let state = |status| api.get_or_default::<Vec<HealthCheck>>(path(status));
-    let (mut critical, warning) = tokio::join!(state("critical"), state("warning"));
-    critical.extend(warning);
-    critical
+    let state = |status| api.get::<Vec<HealthCheck>>(path(status));
+    let (critical, warning) = tokio::join!(state("critical"), state("warning"));
+    let mut checks = critical?.value;
+    checks.extend(warning?.value);
+    // A failed host that keeps its locks has two checks for one failure.
+    let mut failed_hosts = HashSet::new();
+    checks.retain(|check| !check.is_liveness() || failed_hosts.insert(check.node.clone()));
+    Ok(checks)
 }
 
 /// The time of each failing check's last status change, keyed by node and check ID.

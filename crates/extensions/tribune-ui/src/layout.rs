@@ -9,7 +9,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::assets::asset_path;
 use crate::federation::FederationState;
-use crate::freshness::{self, DataFreshness};
+use crate::freshness::{self, DataFreshness, OutageDiagnosis};
 use crate::page_request::PageRequest;
 use crate::session::Reader;
 use crate::{problems, token_consent};
@@ -28,8 +28,8 @@ pub(crate) struct Content {
     pub(crate) age: Option<Duration>,
     /// The freshness that the body was rendered for, if it depends on that.
     pub(crate) freshness: Option<DataFreshness>,
-    /// Whether the body says why the data is not current, so that the notice above it need not.
-    pub(crate) explains_outage: bool,
+    /// What the notice above the body adds about an outage, if the page has diagnosed it.
+    pub(crate) outage: OutageDiagnosis,
     /// Whether the browser polls for updates because no blocking query is available.
     is_polled: bool,
 }
@@ -44,7 +44,7 @@ impl Content {
             version: None,
             age: None,
             freshness: None,
-            explains_outage: false,
+            outage: OutageDiagnosis::default(),
             is_polled: false,
         }
     }

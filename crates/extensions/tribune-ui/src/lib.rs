@@ -9,6 +9,7 @@
 //!
 //! Each page has its own module. Read the modules in this order.
 
+mod agent_dns;
 mod api;
 mod config;
 mod duration_text;
@@ -61,6 +62,7 @@ use tribune_api::in_process::InProcessAgent;
 
 use crate::api::Api;
 
+pub use agent_dns::{AgentDns, SrvAnswer, SrvAnswerRecord, SrvLookup, SrvStatus};
 pub use config::Config;
 pub use login_sessions::LoginSessions;
 pub use render_limit::ReaderAddress;

@@ -5,12 +5,15 @@
 //! remedy, and a failing service or node as a row with its cause.
 
 mod causes;
+mod failover;
 mod headline;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use http::StatusCode;
 use maud::{Markup, html};
 use tribune_api::diagnosis::{ClusterStatus, Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
@@ -18,11 +21,12 @@ use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::ServiceSummary;
 
 use self::causes::{Causes, SERVERS, UnhealthyNode};
+use self::failover::ServiceFailovers;
 use crate::Site;
 use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
 use crate::federation::{self, DatacenterHealth, FederationState, map};
-use crate::freshness::DataFreshness;
+use crate::freshness::{DataFreshness, OutageDiagnosis};
 use crate::health::{HealthCheckExt, cause_line, group_causes};
 use crate::history::{self, HistoryDigest};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
@@ -31,6 +35,8 @@ use crate::{problems, servers, services};
 
 /// Maximum number of entries in each list. The services page lists the rest.
 const LISTED_MAX: usize = 10;
+/// Maximum number of services named in the row of a node that leaves them without a healthy instance.
+const LOST_NAMED_MAX: usize = 5;
 /// Maximum number of distinct causes shown for a service.
 const CAUSES_MAX: usize = 2;
 /// Number of one-second polls for changes before the browser must send a new request. Matches `FOLLOW_WAIT`.
@@ -121,31 +127,48 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 
     let freshness = freshness.with_age(services.age);
     problems.retain(|problem| !LISTED_KINDS.contains(&problem.kind));
-    let explains_outage = problems.iter().any(|problem| match freshness {
-        DataFreshness::NoLeader => problem.kind == ProblemKind::NoLeader,
-        DataFreshness::Cached => {
-            problem.kind == ProblemKind::DatacenterUnreachable && problem.subject == request.api.datacenter
-        }
-        DataFreshness::Current | DataFreshness::NoServers => false,
-    });
+    if let Some(failure) = &causes.failure
+        && problems.iter().all(|problem| problem.kind != ProblemKind::QueryFailed)
+    {
+        problems.extend(describe_missing_causes(failure, freshness));
+    }
+    let outage = OutageDiagnosis::of(&problems, freshness, &request.api.datacenter);
     // Most users are not meant to read everything, so for them that is no fault.
     let (denied, problems) = problems.into_iter().partition(|problem| problem.kind == ProblemKind::QueryDenied);
     let federation = &signals.federation;
-    let overview = OverviewData {
+    let mut overview = OverviewData {
         problems,
         denied,
         status,
         services: services.value,
         causes,
+        failovers: ServiceFailovers::default(),
         changes,
         datacenters,
         federation,
         freshness,
     };
+    services::sort(&mut overview.services, "");
+    if matches!(freshness, DataFreshness::Current | DataFreshness::NoLeader) {
+        overview.failovers = ServiceFailovers::load(request, federation, &overview.named_down_services()).await;
+    }
+
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
-    let mut content = live(overview.render(request), services.age);
-    content.explains_outage = explains_outage;
+    let mut content = live(overview.render(request, &outage), services.age);
+    content.outage = outage;
     Ok(content.rendered_for(freshness).polled_if(is_loading))
+}
+
+/// Without the failing checks, the page has no rows for nodes, which must not look as if none had failed.
+fn describe_missing_causes(failure: &ApiFailure, freshness: DataFreshness) -> Option<Problem> {
+    if !freshness.is_current() {
+        // The page already says that the health is unknown.
+        return None;
+    }
+    let kind =
+        if failure.status == StatusCode::FORBIDDEN { ProblemKind::QueryDenied } else { ProblemKind::QueryFailed };
+    let what = format!("Failed to query the failing checks ({failure}), so failures may be missing below.");
+    Some(Problem::critical(kind, "the failing checks", &what, "This page tries again every few seconds."))
 }
 
 /// Everything that the page shows.
@@ -156,6 +179,7 @@ struct OverviewData<'a> {
     status: ClusterStatus,
     services: Vec<ServiceSummary>,
     causes: Causes,
+    failovers: ServiceFailovers,
     changes: Result<HistoryDigest, ApiFailure>,
     /// All datacenters, or none if there is only one.
     datacenters: Vec<DatacenterHealth<'a>>,
@@ -164,8 +188,8 @@ struct OverviewData<'a> {
 }
 
 impl OverviewData<'_> {
-    fn render(mut self, request: &PageRequest) -> Markup {
-        services::sort(&mut self.services, "");
+    /// Leaves the problems of `outage` to the notice above the page.
+    fn render(&self, request: &PageRequest, outage: &OutageDiagnosis) -> Markup {
         let has_failed_server = self.problems.iter().any(|problem| problem.kind == ProblemKind::ServerFailed);
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
@@ -183,13 +207,13 @@ impl OverviewData<'_> {
 
         html! {
             div.heading {
-                (headline::render(request, &self, &unhealthy))
+                (headline::render(request, self, &unhealthy))
                 p.muted {
                     a href=(request.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
                     @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (request.api.datacenter)
                 }
             }
-            (problems::render(&self.problems))
+            (problems::render(self.problems.iter().filter(|problem| !outage.includes(problem))))
             div.columns {
                 div {
                     @if !unhealthy.is_empty() || !nodes.is_empty() {
@@ -209,6 +233,24 @@ impl OverviewData<'_> {
         }
     }
 
+    /// Returns the services that are down, and that have a row or are named in that of a node.
+    fn named_down_services(&self) -> Vec<&str> {
+        let is_down = |it: &&ServiceSummary| StatusCounts::of(it).condition() == Condition::Critical;
+        let with_row = self.services.iter().filter(is_down).filter(|it| self.causes.has_own_failure(it));
+        let mut names: BTreeSet<&str> = with_row.take(LISTED_MAX).map(|it| it.name.as_str()).collect();
+        for node in &self.causes.nodes {
+            names.extend(self.lost_with(node).into_iter().take(LOST_NAMED_MAX).map(|it| it.name.as_str()));
+        }
+        // The servers' own service never fails over.
+        names.remove(SERVERS);
+        names.into_iter().collect()
+    }
+
+    /// Returns the services that a node leaves without a healthy instance.
+    fn lost_with(&self, node: &UnhealthyNode) -> Vec<&ServiceSummary> {
+        self.services.iter().filter(|it| it.passing + it.warning == 0 && node.affected.contains(&it.name)).collect()
+    }
+
     /// Returns whether a problem already reports that this node is down.
     fn is_failed_server(&self, node: &UnhealthyNode) -> bool {
         node.is_gone()
@@ -222,7 +264,10 @@ impl OverviewData<'_> {
                 @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(request, service)) }
                 @for node in nodes { (self.unhealthy_node(request, node)) }
             }
-            @if unhealthy.len() > LISTED_MAX { p.note { (counted(unhealthy.len() - LISTED_MAX, "more service", "more services")) } }
+            @if unhealthy.len() > LISTED_MAX {
+                @let more = counted(unhealthy.len() - LISTED_MAX, "more service", "more services");
+                p.note { a href={ (request.link(&["services"])) "?status=unhealthy" } { (more) } }
+            }
             @if self.causes.nodes_left_out > 0 {
                 p.note { a href=(request.link(&["nodes"])) { (grouped(self.causes.nodes_left_out)) " more nodes" } }
             }
@@ -241,8 +286,15 @@ impl OverviewData<'_> {
                     a.row-link href=(request.link(&["services", &service.name])) { (service.name) }
                     " " (counts.condition().since(counts.status_text(), since, request.now))
                     " " span.muted { (service.passing) " of " (service.instances()) " passing" }
+                    @if let Some(failover) = self.failovers.of(&service.name) {
+                        div.failover { "Served " (failover.render(request, &service.name)) }
+                    }
                     @for (cause, count) in causes.iter().take(CAUSES_MAX) {
                         div.one-line { @if *count > 1 { span.times { (count) "×" } " " } (cause_line(cause)) }
+                    }
+                    @if causes.len() > CAUSES_MAX {
+                        @let more = counted(causes.len() - CAUSES_MAX, "more cause", "more causes");
+                        div { a.muted href=(request.link(&["services", &service.name])) { (more) } }
                     }
                 }
             }
@@ -251,9 +303,7 @@ impl OverviewData<'_> {
 
     /// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
     fn unhealthy_node(&self, request: &PageRequest, node: &UnhealthyNode) -> Markup {
-        const NAMED_MAX: usize = 5;
-        let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.affected.contains(&it.name);
-        let lost: Vec<_> = self.services.iter().filter(is_lost).collect();
+        let lost = self.lost_with(node);
 
         html! {
             li data-key={ "node " (node.node()) } {
@@ -270,11 +320,16 @@ impl OverviewData<'_> {
                     @if !lost.is_empty() {
                         div {
                             "No healthy instances of "
-                            @for (at, service) in lost.iter().take(NAMED_MAX).enumerate() {
+                            @for (at, service) in lost.iter().take(LOST_NAMED_MAX).enumerate() {
                                 @if at > 0 { ", " }
                                 a href=(request.link(&["services", &service.name])) { (service.name) }
+                                @if let Some(failover) = self.failovers.of(&service.name) {
+                                    " (served " (failover.render(request, &service.name)) ")"
+                                }
                             }
-                            @if lost.len() > NAMED_MAX { " and " (lost.len() - NAMED_MAX) " more" }
+                            @if lost.len() > LOST_NAMED_MAX {
+                                " and " a href=(request.link(&["nodes", node.node()])) { (lost.len() - LOST_NAMED_MAX) " more" }
+                            }
                         }
                     }
                 }
@@ -295,7 +350,13 @@ impl OverviewData<'_> {
                     }
                 }
             } }
-            @if planned.len() > LISTED_MAX { p.note { (planned.len() - LISTED_MAX) " more" } }
+            @if planned.len() > LISTED_MAX {
+                p.note {
+                    (planned.len() - LISTED_MAX) " more. View all "
+                    a href={ (request.link(&["services"])) "?status=maintenance" } { "services" }
+                    " or " a href=(request.link(&["nodes"])) { "nodes" } "."
+                }
+            }
         }
     }
 }

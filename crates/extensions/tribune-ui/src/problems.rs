@@ -20,6 +20,16 @@ use crate::page_request::PageRequest;
 
 /// The time that a page waits for one request. Anything slower is reported as a problem.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for a list of the catalog, from servers that have just responded. A million failing checks take a while,
+/// and a shorter wait would fail each time. The script gives up on a page after about a minute.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The page's datacenter as the source of a diagnosis.
+struct PageSource<'a> {
+    request: &'a PageRequest,
+    /// Whether the datacenter has named its leader. A slow list is then a long one, and no sign of an outage.
+    has_leader: bool,
+}
 
 /// Diagnoses the page's datacenter. Returns its problems, and the facts from which they follow.
 pub(crate) async fn load(
@@ -38,13 +48,14 @@ pub(crate) async fn load(
         has_leader: freshness.is_current(),
         ..StatusResponses::default()
     };
-    let status = Box::pin(known.collect(request)).await.into();
+    let source = PageSource { request, has_leader: known.has_leader };
+    let status = Box::pin(known.collect(&source)).await.into();
     (diagnose(&status, request.now), status)
 }
 
 /// Renders each problem with its remedy, except the one that [`rehearsal_notice`] shows.
-pub(crate) fn render(problems: &[Problem]) -> Markup {
-    render_each(problems.iter().filter(|problem| problem.kind != ProblemKind::Rehearsal))
+pub(crate) fn render<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Markup {
+    render_each(problems.into_iter().filter(|problem| problem.kind != ProblemKind::Rehearsal))
 }
 
 /// Renders the notice with which every page of a rehearsal copy starts.
@@ -68,26 +79,30 @@ fn render_each<'a>(problems: impl Iterator<Item = &'a Problem>) -> Markup {
 }
 
 /// Renders text in which commands are quoted in backticks.
-fn with_commands(text: &str) -> Markup {
+pub(crate) fn with_commands(text: &str) -> Markup {
     html! { @for (at, part) in text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
 /// All requests go through the page's session, which keeps the token from another datacenter.
-impl StatusSource for PageRequest {
+impl StatusSource for PageSource<'_> {
     async fn fetch(&self, queries: &[StatusQuery]) -> Vec<Result<Box<RawValue>, QueryFailure>> {
-        let responses =
-            join_all(queries.iter().map(|query| self.api.within(RESPONSE_TIMEOUT, send(self, *query)))).await;
+        let fetch_one = |query: &StatusQuery| {
+            let limit = if self.has_leader && query.reads_catalog() { CATALOG_TIMEOUT } else { RESPONSE_TIMEOUT };
+            self.request.api.within(limit, send(self.request, *query))
+        };
+        let responses = join_all(queries.iter().map(fetch_one)).await;
         let convert =
             |failure: ApiFailure| QueryFailure { status: Some(failure.status.as_u16()), reason: failure.text };
         responses.into_iter().map(|response| response.map_err(convert)).collect()
     }
 
     async fn may_read_acls(&self) -> bool {
-        self.api.within(RESPONSE_TIMEOUT, async { Ok(self.api.may_read_acls().await) }).await.unwrap_or(false)
+        let api = &self.request.api;
+        api.within(RESPONSE_TIMEOUT, async { Ok(api.may_read_acls().await) }).await.unwrap_or(false)
     }
 
     async fn pause(&self, duration: Duration) {
-        self.api.page_permit.pause(tokio::time::sleep(duration)).await;
+        self.request.api.page_permit.pause(tokio::time::sleep(duration)).await;
     }
 }
 

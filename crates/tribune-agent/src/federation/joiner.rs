@@ -34,10 +34,10 @@ const CALLS_MAX: usize = 16;
 const DIFFERENT_CA: &str = "If the datacenters have different CAs, an address is not enough. Run sudo tribune invite \
                             -datacenter=NAME in the primary, and sudo tribune join -wan -invite-file=FILE in the other \
                             one. With an external PKI, issue the server certificates of both from one CA instead.";
-const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server. That port is open \
-                               only if the server has a certificate, which it gets from tribune init or by joining \
-                               with an invitation (tribune invite -datacenter=NAME). With an external PKI: tribune \
-                               tls cert create -server -dc=NAME";
+const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302 by default) of a running server. That \
+                               port is open only if the server has a certificate, which it gets from tribune init or \
+                               by joining with an invitation (tribune invite -datacenter=NAME). With an external PKI: \
+                               tribune tls cert create -server -dc=NAME";
 
 impl Federation {
     /// Joins at an operator's request. The error names the step that may be missing.

@@ -12,7 +12,7 @@ use tower::ServiceExt;
 use tribune_api::in_process::InProcessAgent;
 use tribune_net::ClientAddress;
 use tribune_os::lower_thread_priority;
-use tribune_ui::{LoginSessions, ReaderAddress};
+use tribune_ui::{AgentDns, LoginSessions, ReaderAddress};
 
 use crate::config::settings::Settings;
 use crate::runtimes::run_on;
@@ -29,14 +29,20 @@ pub(crate) struct WebInterface {
 
 impl WebInterface {
     /// Creates the web UI on top of `api`.
-    pub(crate) fn new(api: InProcessAgent, sessions: LoginSessions, settings: &Settings, path: String) -> Self {
+    pub(crate) fn new(
+        api: InProcessAgent,
+        dns: Option<AgentDns>,
+        sessions: LoginSessions,
+        settings: &Settings,
+        path: String,
+    ) -> Self {
         let config = tribune_ui::Config {
             content_path: path.clone(),
             datacenter: settings.datacenter.to_string(),
             node: settings.identity.name.to_string(),
             dns_domain: settings.dns.zone.domain.to_string().trim_matches('.').to_owned(),
+            dns,
             // A port chosen by the OS is not known here.
-            dns_address: settings.network.dns.iter().find(|address| address.port() > 0).copied(),
             http_address: settings.network.http.iter().find(|address| address.port() > 0).copied(),
             dns_only_passing: settings.dns.zone.only_passing,
             sessions,

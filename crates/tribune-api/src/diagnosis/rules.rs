@@ -19,7 +19,7 @@ use std::slice::Chunks;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::wording::{and_more, format_age, format_seconds, list_names};
+use super::wording::{and_more, format_age, format_seconds, format_time, list_names};
 use super::{BackupShortfall, ClusterStatus, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
 use crate::agent::AWAITS_LOG;
 use crate::manual::manual_section;
@@ -407,6 +407,7 @@ impl Diagnosis<'_> {
         let mut imported_ends = status.servers.iter().filter_map(|server| server.imported_ca_ends);
         if let Some(end) = imported_ends.find(|end| IMPORTED_CA_DAYS.contains(&self.days_until(*end))) {
             let verb = if self.days_until(end) < 0 { "replaced" } else { "will replace" };
+            let end = format_time(end);
             let what =
                 format!("At {end}, the servers {verb} Consul's expiring CA for the HTTPS ports of client agents.");
             let next = "From then on, their clients need the new root from /v1/connect/ca/roots, unless you set \

@@ -1,4 +1,4 @@
-//! Formats the ages and lists of names in the text of a problem.
+//! Formats the times, ages and lists of names in the text of a problem.
 
 use jiff::Timestamp;
 
@@ -8,6 +8,11 @@ const NAMES_MAX: usize = 5;
 /// Formats the time elapsed since `since` with a single unit.
 pub fn format_age(since: Timestamp, now: Timestamp) -> String {
     format_seconds((now.as_second() - since.as_second()).max(0))
+}
+
+/// Formats a time for people, to the minute. The zone is UTC, because the reader may be anywhere.
+pub(crate) fn format_time(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d %H:%M UTC").to_string()
 }
 
 /// Formats a number of seconds with a single unit.

@@ -13,8 +13,7 @@ use tribune_core::{DatacenterName, Timestamp};
 
 use super::remedies::FederationRemedies;
 use super::{DatacenterState, FederationDisclosure, first_certificate_end, list_distinct};
-use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity};
-use crate::timestamp::format_rfc3339;
+use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity, format_age, format_time};
 
 /// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
 const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -116,15 +115,15 @@ pub(super) fn find(
     if let Some(local) = status.datacenters.iter().find(|it| it.state == LinkState::Local) {
         let remedies = FederationRemedies { status, local, primary };
         if cut_off.len() == others && has_common_cause(&cut_off) {
-            problems.extend(describe_isolation(&cut_off, &remedies.for_isolation(&cut_off), disclosure));
+            problems.extend(describe_isolation(&cut_off, now, &remedies.for_isolation(&cut_off), disclosure));
         } else {
-            problems.extend(cut_off.iter().map(|it| describe_cut_off(it, &remedies.for_cut_off(it), disclosure)));
+            problems.extend(cut_off.iter().map(|it| describe_cut_off(it, now, &remedies.for_cut_off(it), disclosure)));
         }
         problems.extend(describe_awaited(status, &remedies));
         problems.extend(describe_not_added(status, &remedies, disclosure));
         if let Some(error) = &status.join_failure {
             let summary = "retry_join_wan has not joined any other datacenter";
-            let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
+            let next = "Check its addresses and their ports, and that both sides trust the same CA.";
             problems.push(disclosure.explain(Kind::WanJoinFailed, local.entry.name.as_str(), summary, error, next));
         }
         let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
@@ -179,18 +178,40 @@ fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
 }
 
 /// Describes the loss of all other datacenters. The subject and the reason are those of the one that was lost last.
-fn describe_isolation(cut_off: &[&DatacenterStatus], next: &str, disclosure: FederationDisclosure) -> Option<Problem> {
+fn describe_isolation(
+    cut_off: &[&DatacenterStatus],
+    now: Timestamp,
+    next: &str,
+    disclosure: FederationDisclosure,
+) -> Option<Problem> {
     let DatacenterStatus { entry, state, since, reason, .. } = cut_off.iter().max_by_key(|it| it.since)?;
     let state = DatacenterState::from(state);
-    let summary = format!("All {} other datacenters have been {state} since {}", cut_off.len(), format_rfc3339(*since));
+    let summary = format!("All {} other datacenters have been {state} {}", cut_off.len(), describe_period(*since, now));
     Some(disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next))
 }
 
-fn describe_cut_off(datacenter: &DatacenterStatus, next: &str, disclosure: FederationDisclosure) -> Problem {
+fn describe_cut_off(
+    datacenter: &DatacenterStatus,
+    now: Timestamp,
+    next: &str,
+    disclosure: FederationDisclosure,
+) -> Problem {
     let DatacenterStatus { entry, state, since, reason, .. } = datacenter;
     let state = DatacenterState::from(state);
-    let summary = format!("Datacenter {} has been {state} since {}", entry.name, format_rfc3339(*since));
+    let summary = format!("Datacenter {} has been {state} {}", entry.name, describe_period(*since, now));
     disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next)
+}
+
+/// Says how long a state has lasted. Also gives its start, because an alert keeps its text for as long as it is open.
+fn describe_period(since: Timestamp, now: Timestamp) -> String {
+    let since = to_calendar_time(since);
+    format!("for {} (since {})", format_age(since, to_calendar_time(now)), format_time(since))
+}
+
+/// Another datacenter can report any number as the end of its certificate, also one beyond the calendar.
+fn to_calendar_time(time: Timestamp) -> jiff::Timestamp {
+    let millis = i64::try_from(time.0).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX)
 }
 
 fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
@@ -297,7 +318,7 @@ fn describe_old_certificate(
     }
     let when = if end <= now { "has expired" } else { "expires soon" };
     let summary = format!("A server certificate of datacenter {} {when}", entry.name);
-    let cause = format!("that of {server}, at {}", format_rfc3339(end));
+    let cause = format!("that of {server}, at {}", format_time(to_calendar_time(end)));
     let next = "Create a new one with `tribune tls cert create -server`, replace the old one, and run `tribune reload` \
                 there.";
     Some(disclosure.explain(Kind::CertificateExpiring, entry.name.as_str(), &summary, &cause, next))

@@ -2,9 +2,12 @@
 //!
 //! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted.
 
+use std::collections::BTreeSet;
+
 use tribune_core::DatacenterName;
 use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, NameConflict};
 
+use crate::diagnosis::list_names;
 use crate::manual::manual_section;
 
 /// Returns the steps that exchange the CAs of `site` and its primary, as part of a sentence.
@@ -31,13 +34,16 @@ impl FederationRemedies<'_> {
             return self.for_rejected(other).unwrap_or_else(|| general.to_owned());
         }
         let steps = self.steps_after_loss(&other.entry.name);
-        format!("Check its servers and the network to their port 8302; {steps}.")
+        format!("Check its servers and the network to their {}; {steps}.", describe_ports([other]))
     }
 
     /// Returns the remedy if all other datacenters are cut off for the same cause.
     pub(super) fn for_isolation(&self, others: &[&DatacenterStatus]) -> String {
-        let check = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists \
-                     each reason";
+        let check = format!(
+            "Check the network to their {}, and the certificates of this datacenter; `tribune federation` lists each \
+             reason",
+            describe_ports(others.iter().copied())
+        );
         let primary = others.iter().find(|other| Some(&other.entry.name) == self.primary);
         if let Some(rejected) = primary.or(others.first()).filter(|other| other.state == LinkState::Rejected) {
             return self.for_rejected(rejected).unwrap_or_else(|| format!("{check}."));
@@ -145,5 +151,17 @@ impl FederationRemedies<'_> {
         } else {
             format!("run `tribune {command}` in {datacenter}")
         }
+    }
+}
+
+/// Names the ports that the servers of some datacenters advertise, which are those that a firewall must let pass.
+fn describe_ports<'a>(datacenters: impl IntoIterator<Item = &'a DatacenterStatus>) -> String {
+    let servers = datacenters.into_iter().flat_map(|datacenter| datacenter.entry.current_servers());
+    let ports: BTreeSet<u16> = servers.map(|(_, server)| server.address.port()).collect();
+    let list = list_names(ports.iter().map(u16::to_string).collect());
+    match ports.len() {
+        0 => "WAN port".to_owned(),
+        1 => format!("port {list}"),
+        _ => format!("ports {list}"),
     }
 }

@@ -135,11 +135,28 @@ fn a_restricted_secondary_is_not_reported_as_not_added() {
 #[test]
 fn losing_all_other_datacenters_is_one_problem() {
     let lost = |text| datacenter(text, LinkState::Unreachable, "timed out");
-    let one = "Datacenter a has been unreachable since 2027-01-15T08:00:00Z: timed out. Check";
+    let one = "Datacenter a has been unreachable for 0 s (since 2027-01-15 08:00 UTC): timed out. Check";
     check(&federation([lost("a")]), &[one]);
-    check(&federation([lost("a"), lost("b")]), &["All 2 other datacenters have been unreachable since"]);
+    check(&federation([lost("a"), lost("b")]), &["All 2 other datacenters have been unreachable for 0 s"]);
     check(&federation([lost("a"), lost("b"), datacenter("c", LinkState::Direct, "")]), &[one, "Datacenter b"]);
     check(&federation([lost("a"), datacenter("b", LinkState::Rejected, "unknown CA")]), &[one, "unknown CA"]);
+}
+
+#[test]
+fn the_remedy_for_a_cut_link_has_the_advertised_ports() {
+    let lost = |text, port| {
+        let lost =
+            DatacenterStatus { since: Timestamp((NOW - 200) * 1000), ..datacenter(text, LinkState::Unreachable, "") };
+        with_server(lost, |server| server.address.set_port(port))
+    };
+    let one = "for 3 min (since 2027-01-15 07:56 UTC). Check its servers and the network to their port 18302;";
+    check(&federation([lost("a", 18302)]), &[one]);
+    check(&federation([lost("a", 443), lost("b", 443)]), &["the network to their port 443, and"]);
+    check(&federation([lost("a", 9302), lost("b", 443)]), &["the network to their ports 443, 9302, and"]);
+
+    let mut without_servers = lost("a", 443);
+    without_servers.entry.servers.clear();
+    check(&federation([without_servers]), &["the network to their WAN port;"]);
 }
 
 #[test]
@@ -169,7 +186,7 @@ fn certificates_are_reported_within_two_weeks_of_expiry() {
         let set_end = |server: &mut WanServer| drop(server.tags.insert(CERTIFICATE_END_TAG.into(), end.to_string()));
         federation([with_server(datacenter("a", LinkState::Direct, ""), set_end)])
     };
-    check(&ending(NOW + 13 * DAY), &["datacenter a expires soon: that of s1, at 2027-01-28T08:00:00Z"]);
+    check(&ending(NOW + 13 * DAY), &["datacenter a expires soon: that of s1, at 2027-01-28 08:00 UTC"]);
     check(&ending(NOW - 1), &["datacenter a has expired"]);
     check(&ending(u64::MAX), &[]);
     let problems = describe(&ending(NOW), FederationDisclosure::Summary).problems;

@@ -92,6 +92,7 @@ impl DnsResolver {
             return Ok(prepared);
         }
 
+        self.note_search(&lookup, &records);
         let draft = draft_remote(config, &lookup, &records, scope.source());
         self.finish_draft(scope, draft, |prepared, _| {
             if is_cacheable {
@@ -114,7 +115,9 @@ impl DnsResolver {
         match fetched {
             Ok(records) => {
                 self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
-                draft_remote(config, lookup, &usable_records(records, config), deferred.source)
+                let records = usable_records(records, config);
+                self.note_search(lookup, &records);
+                draft_remote(config, lookup, &records, deferred.source)
             }
             Err(error @ (CallError::Refused(_) | CallError::Denied(_))) => {
                 debug!(reason = error.reason(), "treating the name as unknown because the lookup was refused");
@@ -131,6 +134,16 @@ impl DnsResolver {
                 }
                 AnswerDraft::unreachable()
             }
+        }
+    }
+
+    /// Tells a preview which datacenter a search has chosen.
+    fn note_search(&self, lookup: &RemoteDnsQuestion, records: &FederatedRecords) {
+        if let Some(recorder) = &self.preview
+            && matches!(lookup.target, RemoteDnsTarget::Search(_))
+            && let Some(part) = records.parts.last()
+        {
+            recorder.note_source(&lookup.question, &part.datacenter);
         }
     }
 

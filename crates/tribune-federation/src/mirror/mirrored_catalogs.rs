@@ -1,5 +1,7 @@
 //! Connects the mirror to the server's resolver and RPC service.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, Topic};
@@ -32,6 +34,10 @@ impl MirroredCatalogs for CatalogMirror {
 
     fn resolver_in(&self, datacenter: DatacenterName) -> RemoteCatalog {
         self.0.queries.catalog(datacenter)
+    }
+
+    fn to_inspecting(&self) -> Arc<dyn MirroredCatalogs> {
+        Arc::new(self.for_inspection())
     }
 
     fn handle_prefetch(&self, request: &[u8]) -> Result<(), ForwardError> {

@@ -61,9 +61,9 @@ impl RpcService {
         };
         let wait_max = if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX };
         let wait = Duration::from_millis(request.wait_ms).min(wait_max);
+        let resolver = if request.is_inspection { &self.resolver.for_inspection() } else { &self.resolver };
         let (outcome, caller) =
-            match self.resolver.resolve_when_changed(&request.lookup, request.known, &request.held, wait, caller).await
-            {
+            match resolver.resolve_when_changed(&request.lookup, request.known, &request.held, wait, caller).await {
                 Ok(resolved) => resolved,
                 Err(LookupFailure::QueryToken) => return Err(ForwardError::unknown_query_token()),
                 Err(failure) => return refuse_caller(failure.into()),

@@ -25,6 +25,9 @@ pub struct LookupRequest {
     /// The records of which the caller can [keep](LookupResponse::kept) its copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held: Vec<HeldLookupPart>,
+    /// Whether the result is only displayed, so that no other datacenter must count it as a use of its service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_inspection: bool,
 }
 
 /// Records that the caller of a lookup has.

@@ -18,7 +18,7 @@ use super::plan::{BILLING, DATACENTERS, DemoPlan, REQUEST_TIMEOUT, WEB};
 use super::running_demo::RunningDemo;
 use super::screen::{format_count, format_duration, format_list};
 use super::view::{DemoView, dns_name, on_ports};
-use crate::dns_client::{self, SrvAnswer};
+use crate::dns_client::{self, SrvPorts};
 
 /// Timeout for startup, with room for a small, busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -207,7 +207,7 @@ async fn check_dns(demo: &mut RunningDemo, service: &str, datacenter: &str) {
     let name = dns_name(service, (datacenter != FIRST).then_some(datacenter));
     let server = demo.first_running_node().dns;
     // The user may have stopped some instances.
-    let is_expected = |result: &anyhow::Result<SrvAnswer>| {
+    let is_expected = |result: &anyhow::Result<SrvPorts>| {
         let Ok(found) = result else { return false };
         found.code == ResponseCode::NoError && found.ports.iter().all(|port| expected.contains(port))
     };

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::components::{Condition, counted, lasting, panel};
 use crate::duration_text::{duration_text, elapsed};
+use crate::freshness::DataFreshness;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::problems;
@@ -24,7 +25,8 @@ pub(crate) async fn show(request: PageRequest) -> Response {
             h1 { "Datacenters" }
             p.muted { (counted(datacenters.len(), "datacenter", "datacenters")) ", as seen from " (request.site.config.datacenter) }
         }
-        @if let Some(failure) = &federation.failure {
+        // Without its servers, the notice above the page has the reason.
+        @if let Some(failure) = &federation.failure && federation.own_freshness != DataFreshness::NoServers {
             p.notice { "The state of the links is unknown: " (failure.text) }
         }
         (problems::render(&federation.body.problems))

@@ -8,9 +8,9 @@ use tribune_api::catalog::NodeServices;
 use tribune_api::health::HealthCheck;
 use tribune_api::summary::ServiceSummary;
 
-use crate::api::{ApiSession, ApiTarget};
+use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::components::Condition;
-use crate::health::{FailingSince, HealthCheckExt, failing_checks};
+use crate::health::{FailingSince, HealthCheckExt, read_failing_checks};
 
 /// Maximum number of unhealthy nodes that are shown and queried for their services. The nodes page lists the rest.
 const NODES_MAX: usize = 10;
@@ -29,6 +29,8 @@ pub(super) struct Causes {
     /// The maintenance checks. Other failures of their nodes and instances are expected, and are not causes.
     pub(super) planned: Vec<HealthCheck>,
     pub(super) since: FailingSince,
+    /// Why the failing checks are unknown. All lists are then empty.
+    pub(super) failure: Option<ApiFailure>,
 }
 
 /// A node with a failing node-level check.
@@ -50,7 +52,11 @@ fn owner_of(check: &HealthCheck) -> CheckOwner<'_> {
 
 impl Causes {
     pub(super) async fn load(api: &ApiSession) -> Self {
-        let (checks, since) = tokio::join!(failing_checks(api), FailingSince::load(api));
+        let (checks, since) = tokio::join!(read_failing_checks(api), FailingSince::load(api));
+        let checks = match checks {
+            Ok(checks) => checks,
+            Err(failure) => return Self { failure: Some(failure), ..Self::default() },
+        };
         let (planned, failing): (Vec<_>, Vec<_>) = checks.iter().partition(|check| check.is_maintenance());
         let in_maintenance: HashSet<_> = planned.iter().map(|check| owner_of(check)).collect();
         let is_expected =
@@ -74,7 +80,7 @@ impl Causes {
             join_all(nodes.into_iter().take(NODES_MAX).map(|it| UnhealthyNode::load(api, it, &unusable))).await;
 
         nodes.retain(|node| !is_expected(&node.check));
-        Self { own, nodes, nodes_left_out, planned: planned.into_iter().cloned().collect(), since }
+        Self { own, nodes, nodes_left_out, planned: planned.into_iter().cloned().collect(), since, failure: None }
     }
 
     /// Returns whether an unhealthy service needs its own row: its own checks fail, or no node explains the failure.

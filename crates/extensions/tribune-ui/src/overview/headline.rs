@@ -5,6 +5,7 @@ use maud::{Markup, html};
 use tribune_api::summary::ServiceSummary;
 
 use super::OverviewData;
+use super::failover::ServiceFailovers;
 use crate::components::{Condition, StatusCounts, counted, grouped};
 use crate::freshness::DataFreshness;
 use crate::health::HealthCheckExt;
@@ -21,11 +22,11 @@ pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealt
             let faults = counted(faults, "problem", "problems");
             problems.push((Condition::Critical, html! { (request.api.datacenter) " has " (faults) }));
         }
-        problems.extend(services_in(Condition::Critical, unhealthy));
-        problems.extend(services_in(Condition::Warning, unhealthy));
+        problems.extend(services_in(Condition::Critical, unhealthy, &overview.failovers));
+        problems.extend(services_in(Condition::Warning, unhealthy, &overview.failovers));
         problems.extend(failed_nodes(overview));
     } else {
-        // The notice above the headline or a problem below it gives the reason.
+        // The notice above the headline gives the reason.
         problems.push((Condition::Critical, html! { "The health of " (request.api.datacenter) " is unknown" }));
     }
     problems.extend(of_federation(request, overview));
@@ -67,14 +68,23 @@ fn remarks(overview: &OverviewData<'_>) -> Vec<Markup> {
     remarks
 }
 
-fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<HeadlineProblem> {
+fn services_in(
+    condition: Condition,
+    services: &[&ServiceSummary],
+    failovers: &ServiceFailovers,
+) -> Option<HeadlineProblem> {
     let matching: Vec<_> = services.iter().filter(|it| StatusCounts::of(it).condition() == condition).collect();
     let label = StatusCounts::of(matching.first()?).status_text();
+    let [service] = matching[..] else {
+        return Some((condition, html! { (grouped(matching.len())) " services are " (label) }));
+    };
+    // A failover that helps only some clients, or that may not work, is left to the row with its condition.
+    let failover = failovers.of(&service.name).filter(|it| !it.is_cached && !it.is_by_query);
     Some((
         condition,
         html! {
-            @if let [service] = matching[..] { (service.name) " is " } @else { (grouped(matching.len())) " services are " }
-            (label)
+            (service.name) " is " (label)
+            @if let Some(failover) = failover { ", and served from " (failover.datacenter) }
         },
     ))
 }

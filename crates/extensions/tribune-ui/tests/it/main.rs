@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod accuracy;
-mod errors;
+mod discovery;
 mod editing;
+mod errors;
 mod failures;
 mod keys;
 mod nodes;
@@ -98,7 +99,7 @@ impl Site {
             datacenter: "dc1".to_owned(),
             node: "n1".to_owned(),
             dns_domain: "consul".to_owned(),
-            dns_address: Some("127.0.0.2:8600".parse().unwrap()),
+            dns: Some(discovery::stub_dns(responses)),
             http_address: Some("0.0.0.0:8510".parse().unwrap()),
             dns_only_passing: false,
             sessions: Default::default(),

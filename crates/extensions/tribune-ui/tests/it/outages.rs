@@ -85,9 +85,7 @@ async fn last_known_health_is_not_presented_as_current() {
             let page = Site::over(responses).send(Request::get(&path).header("x-tribune-version", "7"), "").await;
             assert!(page.status == StatusCode::OK && is_marked_stale(&page), "{path}: {notice}");
             let text = read_text(&page);
-            // The overview may leave the reason to a problem, which also has the remedy.
-            let is_overview = path.ends_with(datacenter);
-            assert!(is_overview || text.starts_with(notice), "{path}: {text}");
+            assert!(text.starts_with(notice), "{path}: {text}");
             assert_eq!(text.matches(notice).count(), 1, "{path}: {text}");
             assert!(!text.contains("all passing") && !text.contains("are healthy"), "{path}: {text}");
         }

@@ -99,7 +99,8 @@ async fn the_notice_about_cached_data_does_not_repeat_the_problem() {
                 {"Name": "dc2", "State": "unreachable", "Since": "2026-12-20T08:31:07Z"}]})
     });
     let text = read_text(&Site::over(&[LEADER, WEB, LINKS]).get("/ui/dc2").await);
-    assert!(text.starts_with("Statuses are the last known ones") && text.contains("dc2 is unreachable."), "{text}");
+    assert!(text.starts_with("dc2 is unreachable. Statuses are the last known ones"), "{text}");
+    assert_eq!((text.matches("dc2 is unreachable.").count(), text.matches("Check it.").count()), (1, 1), "{text}");
 }
 
 #[tokio::test]
@@ -107,4 +108,102 @@ async fn queries_that_fail_for_one_reason_are_one_problem() {
     const RESPONSES: StubResponses = &[LEADER, WEB, ("/v1/agent/", || json!(504)), ("/v1/operator/", || json!(504))];
     let text = overview(RESPONSES).await;
     assert!(text.starts_with("dc1 has 1 problem") && text.contains("query this agent, the members"), "{text}");
+}
+
+#[tokio::test]
+async fn a_lost_quorum_is_one_notice_but_hides_no_other_fault() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/status/leader", || json!("")),
+        WEB,
+        ("/v1/agent/members", || {
+            let server =
+                |(name, status)| tribune_api::agent::MemberBody { status, ..member(name, &[("role", "consul")]) };
+            json!([("s1", 1), ("s2", 4), ("s3", 4)].map(server))
+        }),
+        (
+            "/v1/tribune/datacenters",
+            || json!({"Problems": [problem("name-conflict", "critical", "Twins.", "Rename.")]}),
+        ),
+    ];
+    let page = Site::over(RESPONSES).get("/ui/dc1").await;
+    let text = read_text(&page);
+    let (notice, rest) = text.split_once("The health of dc1 is unknown").unwrap();
+    assert!(notice.starts_with("dc1 has no leader.") && notice.contains("until 2 of 3 are running"), "{text}");
+    assert!(notice.contains("Server s2 failed") && rest.contains("Twins. Rename."), "{text}");
+    assert_eq!(page.text.matches("class=\"notice").count(), 2, "{text}");
+}
+
+#[tokio::test]
+async fn checks_that_fail_to_load_do_not_pass_for_none() {
+    // The diagnosis reads only the critical ones.
+    let text = overview(&[LEADER, WEB, ("/v1/health/state/warning", || json!(500))]).await;
+    assert!(text.starts_with("dc1 has 1 problem") && text.contains("Failed to query the failing checks"), "{text}");
+}
+
+#[tokio::test]
+async fn a_failed_lock_holder_is_one_unreachable_node() {
+    const RESPONSES: StubResponses = &[
+        LEADER,
+        WEB,
+        (
+            "/v1/health/state/critical",
+            || json!([{"Node": "n7", "CheckID": "tribune-unreachable:", "Status": "critical"}]),
+        ),
+        ("/v1/health/state/warning", || json!([{"Node": "n7", "CheckID": "serfHealth", "Status": "warning"}])),
+        ("/v1/tribune/nodes", || json!([{"Node": "n7", "Status": "critical"}])),
+    ];
+    let site = Site::over(RESPONSES);
+    let page = site.get("/ui/dc1").await;
+    assert!(
+        read_text(&page).starts_with("Node n7 is unreachable") && !page.text.contains("sign warn"),
+        "{}",
+        page.text
+    );
+    let nodes = read_text(&site.get("/ui/dc1/nodes").await);
+    assert!(nodes.contains("unreachable") && !nodes.contains("1 more"), "{nodes}");
+}
+
+#[tokio::test]
+async fn a_service_that_failed_with_its_node_names_its_failover() {
+    const RESPONSES: StubResponses = &[
+        LEADER,
+        ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
+        ("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "web", "Critical": 1}])),
+        ("/v1/health/state/critical", || json!([{"Node": "n7", "CheckID": "serfHealth", "Status": "critical"}])),
+        ("/v1/catalog/node/n7", || json!({"Services": {"db-1": {"Service": "db"}, "web-1": {"Service": "web"}}})),
+        ("/v1/config/sameness-group", || json!([{"Name": "all", "DefaultForFailover": true}])),
+        ("/v1/health/service/db", || json!([{"Node": {"Datacenter": "dc2"}}])),
+        ("/v1/health/service/web", || json!([{"Node": {"Datacenter": "dc2"}, "Checks": [{"Status": "critical"}]}])),
+    ];
+    let text = overview(RESPONSES).await;
+    assert!(
+        text.contains("No healthy instances of db (served from dc2 ), web") && text.matches("served").count() == 1,
+        "{text}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_list_of_checks_is_awaited() {
+    let api = InProcessAgent::new(|request: Request<Bytes>| async move {
+        let path = request.uri().path();
+        if path.starts_with("/v1/health/state/") {
+            tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        }
+        let found = [LEADER, WEB].iter().chain(NO_PROBLEMS).find(|(begins, _)| path.starts_with(begins));
+        stub_response(&found.map_or(json!(404), |(_, respond)| respond()))
+    });
+    let config = Config {
+        content_path: "/ui/".to_owned(),
+        datacenter: "dc1".to_owned(),
+        node: "n1".to_owned(),
+        dns_domain: "consul".to_owned(),
+        dns: None,
+        http_address: None,
+        dns_only_passing: false,
+        sessions: Default::default(),
+        session_ttl: std::time::Duration::from_secs(3600),
+    };
+    let site = Site { pages: tribune_ui::router(api, config), requests: RequestLog::default() };
+    let text = read_text(&site.get("/ui/dc1").await);
+    assert!(text.starts_with("All visible services are healthy"), "{text}");
 }

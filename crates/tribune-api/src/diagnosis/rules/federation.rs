@@ -52,7 +52,9 @@ impl Diagnosis<'_> {
         let what = format!(
             "Server {name} cannot connect to {datacenter}, although other servers can. Its requests pass through them."
         );
-        let next = format!("Let {address} reach the WAN port (8302) of all servers in the other datacenters.");
+        let next = format!(
+            "Let {address} reach all servers of the other datacenters at their addresses in `tribune members -wan`."
+        );
         self.warn(Kind::WanBlocked, name, &what, &next);
     }
 }

@@ -108,8 +108,8 @@ impl Diagnosis<'_> {
             "Server {server} cannot reach {datacenter}, although other servers can. Its requests to {datacenter} fail."
         );
         let next = format!(
-            "If {datacenter} is outbound-only, let its servers reach the WAN port (8302) of {server}. For the cause, \
-             run `tribune federation` on {server}."
+            "If {datacenter} is outbound-only, let its servers reach {server} at its address in `tribune members \
+             -wan`. For the cause, run `tribune federation` on {server}."
         );
         self.warn(Kind::WanBlocked, server, &what, &next);
     }

@@ -81,7 +81,7 @@ async fn fail_over(
         acls.note_hidden_instances(part, plan.service.as_str());
         plan.matches(part)
     };
-    let records = plan.run(read.server.remote_catalogs().as_deref(), &matches).await;
+    let records = plan.run(read.remote_instances().as_deref(), &matches).await;
     plan.require_read(read.server.remote_catalogs().as_deref())?;
 
     let watch = plan.remote_watch(&records, &|part| plan.matches(part));
