@@ -75,11 +75,13 @@ pub(crate) struct DecodedResponse<T> {
     pub(crate) index: u64,
     /// Age of the response, if it was served from the cache.
     pub(crate) age: Option<Duration>,
+    /// Whether ACLs have removed entries. The API does not report that to anonymous users.
+    pub(crate) is_filtered: bool,
 }
 
 impl<T> DecodedResponse<T> {
     pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> DecodedResponse<U> {
-        DecodedResponse { value: convert(self.value), index: self.index, age: self.age }
+        DecodedResponse { value: convert(self.value), index: self.index, age: self.age, is_filtered: self.is_filtered }
     }
 }
 
@@ -317,7 +319,8 @@ fn require_success(response: ApiResponse) -> Result<ApiResponse, ApiFailure> {
 /// Decodes a response. The value may borrow from it.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a ApiResponse) -> Result<DecodedResponse<T>, ApiFailure> {
     let value = response.decode().map_err(undecodable)?;
-    Ok(DecodedResponse { value, index: response.index(), age: response.age() })
+    let is_filtered = response.has_header(RESULTS_FILTERED);
+    Ok(DecodedResponse { value, index: response.index(), age: response.age(), is_filtered })
 }
 
 fn undecodable(error: serde_json::Error) -> ApiFailure {

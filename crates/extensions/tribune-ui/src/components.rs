@@ -255,6 +255,16 @@ pub(crate) fn tag_list(tags: &[String]) -> Markup {
     }
 }
 
+/// Like [`tag_list`], beginning with the tags that are or contain one of the lowercase `words`.
+pub(crate) fn tag_list_matching(tags: &[String], words: &[String]) -> Markup {
+    let mut tags = tags.to_vec();
+    tags.sort_by_cached_key(|tag| {
+        let tag = tag.to_lowercase();
+        (!words.contains(&tag), !words.iter().any(|word| tag.contains(word)))
+    });
+    tag_list(&tags)
+}
+
 /// Pagination state for a long list.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pages {

@@ -9,12 +9,13 @@ use tribune_api::health::{HealthCheck, HealthEntry};
 use tribune_api::maintenance::MaintenanceBody;
 use tribune_api::summary::ServiceSummary;
 
-use crate::api::{ApiFailure, ApiTarget, decode};
+use crate::api::{ApiFailure, ApiTarget, DecodedResponse, decode};
 use crate::components::{Condition, StatusCounts, counted};
 use crate::health::{HealthCheckExt, HealthEntryExt};
 use crate::layout::{Content, Tab};
 use crate::node::NodeDetails;
 use crate::page_request::{PageRequest, see_other, with_parameters};
+use crate::service::instance_link;
 use crate::submitted_form::SubmittedForm;
 
 /// A node, or one of its instances.
@@ -40,7 +41,10 @@ impl<'a> MaintenanceTarget<'a> {
 
     /// Returns the page that shows the target.
     fn page(&self, request: &PageRequest) -> String {
-        request.link(&if self.id.is_empty() { ["nodes", self.node] } else { ["services", self.service] })
+        if self.id.is_empty() {
+            return request.link(&["nodes", self.node]);
+        }
+        instance_link(request, self.service, self.node, self.id)
     }
 
     fn name(&self) -> String {
@@ -76,12 +80,16 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let target = MaintenanceTarget::of(&request.query);
-    let node = NodeDetails::load(request, target.node, None).await?.value;
+    let DecodedResponse { value: node, is_filtered, .. } = NodeDetails::load(request, target.node, None).await?;
     let affected: Vec<_> =
         node.instances.iter().filter(|it| target.id.is_empty() || it.service.id == target.id).collect();
     let (resource, name) = match affected.first() {
         _ if target.id.is_empty() => ("node", target.node),
         Some(instance) => ("service", instance.service.service.as_str()),
+        None if is_filtered => {
+            let text = format!("your token sees no instance {}, but lacks service:read on some there", target.name());
+            return Err(ApiFailure::new(StatusCode::FORBIDDEN, text));
+        }
         None => return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name()))),
     };
     request.api.require_write(resource, name).await?;
@@ -118,6 +126,7 @@ async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node:
         leaving > 0 && leaving >= StatusCounts::of(service).usable()
     };
     let lost: Vec<_> = services.iter().flat_map(|it| &it.value).filter(is_lost).map(|it| it.name.as_str()).collect();
+    let is_partial = services.as_ref().is_ok_and(|response| response.is_filtered);
 
     html! {
         p {
@@ -127,7 +136,10 @@ async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node:
         }
         @if let Err(failure) = &services { p.notice.warn { "It is unknown whether other instances remain: " (failure.text) } }
         @if !lost.is_empty() {
-            p.notice.warn role="alert" { (Condition::Warning.sign()) "No healthy instance would be left of " strong { (lost.join(", ")) } "." }
+            p.notice.warn role="alert" {
+                (Condition::Warning.sign()) "No healthy instance would be left of " strong { (lost.join(", ")) }
+                @if is_partial { ", as far as your token can see" } "."
+            }
         }
     }
 }

@@ -11,11 +11,12 @@ use tribune_api::catalog::{NodeBody, NodeService, NodeServices};
 use tribune_api::health::{HealthCheck, HealthEntry};
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
-use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
+use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel};
 use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, RankColumns, combined_condition};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
-use crate::service::{check_list, instance_state};
+use crate::permissions::HiddenEntries;
+use crate::service::{InstanceList, InstancesOf, check_list, instance_link, instance_state};
 use crate::submitted_form::SubmittedForm;
 use crate::timeline::StateTimeline;
 use crate::{federation, history, maintenance};
@@ -36,12 +37,14 @@ impl NodeDetails {
         known: Option<&str>,
     ) -> Result<DecodedResponse<Self>, ApiFailure> {
         let path = ApiTarget::new("/v1/health/node").segment(name);
-        let checks = request.api.follow::<Vec<HealthCheck>>(path, known, FOLLOW_WAIT).await?;
+        let mut checks = request.api.follow::<Vec<HealthCheck>>(path, known, FOLLOW_WAIT).await?;
         let found = request.api.get::<Option<NodeServices>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
         let Some(NodeServices { node, services }) = found.value else {
             let text = format!("datacenter {} has no node {name} visible to your token", request.api.datacenter);
             return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
         };
+        // A hidden instance need not have checks.
+        checks.is_filtered |= found.is_filtered;
         Ok(checks.map(|mut checks| {
             checks.sort_by_key(|check| std::cmp::Reverse(check.condition()));
             Self { instances: instances(&node, services, &checks), node, checks }
@@ -56,14 +59,18 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let name = request.name();
-    let DecodedResponse { value, index, age } = NodeDetails::load(request, name, request.known.as_deref()).await?;
+    let DecodedResponse { value, index, age, is_filtered } =
+        NodeDetails::load(request, name, request.known.as_deref()).await?;
     let request = &request.after_wait();
-    let NodeDetails { mut node, checks, instances } = value;
+    let NodeDetails { mut node, checks, mut instances } = value;
+    let hidden = HiddenEntries::find(request, is_filtered, &["service"]).await;
+    let list = InstanceList::select(request, InstancesOf::Node, &mut instances);
+    let instances = list.all();
     // This is for feature detection by programs. A reader would mistake it for the agent's version.
     node.meta.remove("consul-version");
     let since = FailingSince::load(&request.api).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
-    let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
+    let mut services: Vec<_> = list.shown().iter().map(|instance| instance.service.service.as_str()).collect();
     services.sort_unstable();
     services.dedup();
 
@@ -71,7 +78,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         StateTimeline::of_node(request, checks.iter().filter_map(|check| since.of(check)).min()),
         request.api.may_write("node", name),
         request.api.may_write_each("service", &services),
-        removal(request, &own, instances.len()),
+        removal(request, &own, instances.len(), hidden),
     );
     let of_node = combined_condition(own.iter().map(HealthCheck::condition));
 
@@ -79,14 +86,15 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["nodes"])) { "Nodes" } }
         div.heading {
             h1 { (instances.iter().map(HealthEntry::condition).fold(of_node, Ord::max).sign()) (node.node) }
-            p.muted { code { (node.address) } " · " (counted(instances.len(), "instance", "instances")) }
+            p.muted { code { (node.address) } " · " (hidden.count(instances.len(), "instance", "instances")) }
             div.buttons { @if may_write { (maintenance::node_button(request, name, &own)) } (removal) }
         }
         @if Removable::of(&own) == Some(Removable::AgentIsGone) && of_node != Condition::Maintenance {
             p.notice.bad { (Condition::Critical.sign()) strong { "This node's agent is not responding." } }
         }
+        (hidden.notice("instances", html! { "It needs " code { "service:read" } " on their services." }))
         div.columns {
-            div { (instance_table(request, &instances, &since, &writable)) (timeline.section(request, &instances, &[])) }
+            div { (list.section(instance_table(request, &list, &since, &writable))) (timeline.section(request, instances, &[])) }
             aside {
                 (panel("Node checks", html! {}, html! {
                     @if own.is_empty() { p.note { "None. This node has no agent." } } @else { div.padded { (check_list(&own, &since, request)) } }
@@ -115,16 +123,17 @@ fn instances(node: &NodeBody, services: BTreeMap<String, NodeService>, checks: &
 }
 
 /// Renders the instances. `writable` names the services whose maintenance the user may change.
-fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &FailingSince, writable: &[&str]) -> Markup {
-    let columns = RankColumns::of(instances);
+fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &FailingSince, writable: &[&str]) -> Markup {
+    let columns = RankColumns::of(list.all());
     let line = |instance: &HealthEntry| {
         let service = &instance.service;
         let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
+        let link = instance_link(request, &service.service, &instance.node.node, &service.id);
         html! {
-            tr data-key={ "instance " (service.id) } {
+            tr data-key={ "instance " (service.id) } aria-current=[list.current(instance)] {
                 td.name {
-                    (instance.condition().sign()) a.row-link href=(request.link(&["services", &service.service])) { (service.id) }
-                    div { (tag_list(&service.tags)) }
+                    (instance.condition().sign()) a.row-link href=(link) { (service.id) }
+                    div { (list.tags(instance)) }
                 }
                 td.one-piece { code.muted { (instance.address()) } }
                 (columns.cells(instance))
@@ -134,13 +143,9 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
         }
     };
     html! {
-        section.panel {
-            @if instances.is_empty() { p.note { "No service instances are visible." } } @else {
-                table.list.stacked.instances {
-                    thead { tr { th { "Instance" } th { "Address" } (columns.headings()) th { "Status" } th { span.hidden { "Actions" } } } }
-                    tbody { @for instance in instances { (line(instance)) } }
-                }
-            }
+        table.list.stacked.instances {
+            thead { tr { th { "Instance" } th { "Address" } (columns.headings()) th { "Status" } th { span.hidden { "Actions" } } } }
+            tbody { @for instance in list.shown() { (line(instance)) } }
         }
     }
 }
@@ -163,7 +168,12 @@ impl Removable {
 }
 
 /// Renders the dialog that removes the node, if that is possible and allowed.
-async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: usize) -> Markup {
+async fn removal(
+    request: &PageRequest,
+    node_checks: &[HealthCheck],
+    instances: usize,
+    hidden: HiddenEntries,
+) -> Markup {
     let is_offered = match Removable::of(node_checks) {
         Some(Removable::HasNoAgent) => request.api.may_write("node", request.name()).await,
         // Only a member of the node's own gossip pool can remove it from there.
@@ -176,7 +186,8 @@ async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: 
             (request.form_token.field())
             p {
                 "Remove " strong { (request.name()) } " only if it is permanently gone. This deregisters "
-                (counted(instances, "instance", "instances")) " and releases the locks that the node holds."
+                (counted(instances, "instance", "instances")) @if hidden.any() { " and all that are hidden from your token," }
+                " and releases the locks that the node holds."
             }
             div.buttons { button.danger { "Remove node" } (cancel_button("remove")) }
         }

@@ -12,11 +12,12 @@ use tribune_api::summary::NodeSummary;
 
 use self::agents::{EXTERNAL, NodeAgents};
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
-use crate::components::{Condition, Pages, counted, filter_field, panel};
+use crate::components::{Condition, Pages, counted, filter_field, grouped, panel};
 use crate::federation::refresh_period;
 use crate::health::{FailingSince, HealthCheckExt, cause_line, failing_checks};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
+use crate::permissions::HiddenEntries;
 
 /// Number of grid cells per page.
 const PAGE_CELLS: usize = 2000;
@@ -38,9 +39,10 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let (problems, agents) = tokio::join!(NodeProblems::load(&request.api), NodeAgents::load(&request.api));
+    let hidden = HiddenEntries::find(request, response.is_filtered, &["node", "service"]).await;
     let all = response.value.len();
     let mut nodes = response.value;
-    let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+    let search_term = request.query.get("filter").unwrap_or_default().trim().to_lowercase();
     nodes.retain(|node| {
         let details = [agents.role(node), node.zone.as_deref(), agents.version(node)].into_iter().flatten();
         details.chain([node.node.as_str(), &node.address]).any(|text| text.to_lowercase().contains(&search_term))
@@ -58,12 +60,14 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         div.heading {
             h1 { "Nodes" }
             p.muted {
-                (counted(all, "node", "nodes"))
+                @if nodes.len() < all { (grouped(nodes.len())) " of " }
+                (hidden.count(all, "node", "nodes"))
                 @if failing > 0 { ", of which " (counted(failing, "needs attention", "need attention")) }
             }
         }
+        @if all > 0 { (hidden.catalog_notice("nodes or their instances")) }
         form.filters { (filter_field(request, "Filter by name, zone, role…", &[])) }
-        @if nodes.is_empty() { (nothing(request, all)) }
+        @if nodes.is_empty() { (nothing(request, all, hidden)) }
         @if !lines.is_empty() { (table(request, &lines, &problems, &agents)) }
         @if unhealthy > LINES_MAX && has_cells { p.muted { (unhealthy - LINES_MAX) " more are highlighted below." } }
         @if has_cells { (cells(request, &nodes[pages.range()])) (pages.links(request)) }
@@ -77,11 +81,20 @@ fn condition_of(node: &NodeSummary) -> Condition {
     Condition::of_status(&node.status)
 }
 
-fn nothing(request: &PageRequest, all: usize) -> Markup {
+fn nothing(request: &PageRequest, all: usize, hidden: HiddenEntries) -> Markup {
     html! {
         section.empty {
-            @if all == 0 { h2 { "No nodes" } p.muted { "No nodes are visible to your token." } }
-            @else { h2 { "No matching nodes" } p { a.button href=(request.link(&["nodes"])) { "View all" } } }
+            @if all > 0 {
+                h2 { "No matching nodes" }
+                p { a.button href=(request.link(&["nodes"])) { "View all" } }
+            } @else if hidden.any() {
+                h2 { "The nodes are hidden from your token" }
+                p { "A node is visible only with " code { "node:read" } " on it." }
+                p { a.button.primary href=(request.login_link()) { "Log in" } }
+            } @else {
+                h2 { "No nodes" }
+                p.muted { "No nodes are visible to your token." }
+            }
         }
     }
 }

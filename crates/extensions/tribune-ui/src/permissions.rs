@@ -1,11 +1,14 @@
 //! The user's permissions in the page's datacenter, so that a page offers only the actions that would succeed.
 
+mod hidden_entries;
+
 use std::time::Duration;
 
 use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
+pub(crate) use self::hidden_entries::HiddenEntries;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 
 /// Maximum number of checks that the API accepts in one request.

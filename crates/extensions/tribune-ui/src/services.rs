@@ -10,10 +10,12 @@ use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
 use crate::components::{
     Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, panel, tag_list,
+    tag_list_matching,
 };
 use crate::federation::count_services_in;
 use crate::layout::{self, Content, Tab};
-use crate::page_request::PageRequest;
+use crate::page_request::{PageRequest, with_parameters};
+use crate::permissions::HiddenEntries;
 
 /// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
@@ -60,8 +62,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         return Ok(Content::new(Tab::Services, "Services", body).following(response.index, response.age));
     }
 
+    let hidden = HiddenEntries::find(request, response.is_filtered, &["service", "node"]).await;
     let mut services = response.value;
-    let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+    let search_term = search_term(request);
     services.retain(|service| is_selected(service, &search_term, request.query.get("status").unwrap_or_default()));
     sort(&mut services, request.query.get("sort").unwrap_or_default());
     let pages = Pages::of(request, services.len(), PAGE_LINES);
@@ -71,9 +74,10 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             h1 { "Services" }
             p.muted {
                 @if services.len() < all { (grouped(services.len())) " of " }
-                (counted(all, "service", "services"))
+                (hidden.count(all, "service", "services"))
             }
         }
+        (hidden.catalog_notice("services or instances"))
         (filters(request))
         @if services.is_empty() {
             (nothing(request, all))
@@ -87,6 +91,24 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Services, "Services", body)
         .following(response.index, response.age)
         .polled_if(response.index == 0))
+}
+
+/// Returns the URL of a service that a search has found. If it was found by a tag, its page is filtered by that.
+pub(crate) fn link_to_match(
+    request: &PageRequest,
+    datacenter: &str,
+    service: &ServiceSummary,
+    search_term: &str,
+) -> String {
+    let link = request.link_in(datacenter, &["services", &service.name]);
+    if service.name.to_lowercase().contains(&search_term.to_lowercase()) {
+        return link;
+    }
+    with_parameters(&link, &[("filter", search_term)])
+}
+
+fn search_term(request: &PageRequest) -> String {
+    request.query.get("filter").unwrap_or_default().trim().to_lowercase()
 }
 
 fn condition_of(service: &ServiceSummary) -> Condition {
@@ -194,7 +216,7 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
                 @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, request.now)) }
             }
             td.wide.number { (rate_text(rate)) }
-            td.wide.fill { (tag_list(&service.tags)) }
+            td.wide.fill { (tag_list_matching(&service.tags, &[search_term(request)])) }
         }
     }
 }
@@ -202,8 +224,9 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
 fn name_and_counts(request: &PageRequest, service: &ServiceSummary) -> Markup {
     let counts = StatusCounts::of(service);
     let condition = (counts.total() > 0).then(|| counts.condition());
+    let link = link_to_match(request, &request.api.datacenter, service, &search_term(request));
     html! {
-        td.name { (Condition::optional_sign(condition)) a.row-link href=(request.link(&["services", &service.name])) { (service.name) } }
+        td.name { (Condition::optional_sign(condition)) a.row-link href=(link) { (service.name) } }
         td.one-piece {
             @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
         }

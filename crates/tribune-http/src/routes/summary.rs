@@ -1,6 +1,8 @@
 //! Handlers for `/v1/tribune/services`, `/v1/tribune/nodes`, `/v1/tribune/instances` and `/v1/tribune/search`:
 //! one-line summaries for overviews.
 
+mod search_term;
+
 use std::collections::BTreeSet;
 
 use axum::Router;
@@ -15,6 +17,7 @@ use tribune_core::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 use tribune_core::{Check, DatacenterName, HealthStatus, InstanceId, ReadConsistency, Topic, Versioned};
 use tribune_history::History;
 
+use self::search_term::{SearchMatch, SearchTerm, best_matches};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::blocking::{AGE, CACHE, CACHE_HIT, mark_provisional};
@@ -119,10 +122,11 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
     .await
 }
 
-/// Finds instances by a substring of their ID or a prefix of their address, with or without the port.
+/// Finds instances by a substring of their ID, a prefix of their address with or without the port, or their port.
 async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     respond_with_matches(&context, &query, |view, search_term, limit, layout| {
-        json::list_to_vec(matching_instances(view, search_term).take(limit), layout)
+        let found = best_matches(all_instances(view), limit, |it| search_term.match_instance(it));
+        json::list_to_vec(found.map(|it| summarize_instance(&it)), layout)
     })
     .await
 }
@@ -132,19 +136,22 @@ async fn search(context: Authorized<ServerContext>, query: Query) -> Result<Resp
     let history = context.dc.replica.history().clone();
     let lists_keys = !context.dc.config.requires_key_list || context.authority.allows(Resource::Key, "", Access::List);
     respond_with_matches(&context, &query, move |view, search_term, limit, layout| {
-        let is_match = |text: &str| text.to_lowercase().contains(search_term);
-        let services = view.services().filter(|it| is_match(it.name().as_str()) || it.tags().any(|tag| is_match(tag)));
-        let nodes = view
-            .nodes()
-            .filter(|it| is_match(it.name().as_str()) || has_address(&it.node().value.address, search_term));
-        let is_at = |node: NodeView<'_>| node.node().value.address.starts_with(search_term);
-        let instances = matching_instances(view, search_term)
-            .filter(|it| !is_match(&it.service) && !view.node(&it.node).is_some_and(is_at));
+        let is_match = |name: &str| search_term.match_name(name) != SearchMatch::None;
+        let services = best_matches(view.services(), limit, |it| search_term.match_service(it));
+        let nodes = best_matches(view.nodes(), limit, |it| search_term.match_node(it));
+        // A service or node that is found stands for the instances that share its name or address.
+        let is_covered = |it: &InstanceView<'_>| {
+            let has_node_address = it.address() == it.node.value.address.as_str();
+            is_match(it.service.value.name.as_str())
+                || (has_node_address && search_term.match_address(it.address()) != SearchMatch::None)
+        };
+        let instances = all_instances(view).filter(|it| !is_covered(it));
+        let instances = best_matches(instances, limit, |it| search_term.match_instance(it));
         let keys = view.keys_under("").map(|entry| entry.value.key.as_str()).filter(|key| is_match(key));
         let body = SearchBody {
-            services: services.take(limit).map(|service| summarize_service(view, &service, &history)).collect(),
-            nodes: nodes.take(limit).map(|node| summarize_node(&node, &history)).collect(),
-            instances: instances.take(limit).collect(),
+            services: services.map(|service| summarize_service(view, &service, &history)).collect(),
+            nodes: nodes.map(|node| summarize_node(&node, &history)).collect(),
+            instances: instances.map(|instance| summarize_instance(&instance)).collect(),
             keys: keys.take(if lists_keys { limit } else { 0 }).map(str::to_owned).collect(),
         };
         json::to_vec(&body, layout)
@@ -152,13 +159,13 @@ async fn search(context: Authorized<ServerContext>, query: Query) -> Result<Resp
     .await
 }
 
-/// Calls `find` in the rendering pool with a stale state, `?matching` in lowercase, and `?limit`.
+/// Calls `find` in the rendering pool with a stale state, `?matching` and `?limit`.
 async fn respond_with_matches(
     context: &Authorized<ServerContext>,
     query: &Query,
-    find: impl FnOnce(View<'_>, &str, usize, Layout) -> Result<Vec<u8>, ApiError> + Send + 'static,
+    find: impl FnOnce(View<'_>, &SearchTerm, usize, Layout) -> Result<Vec<u8>, ApiError> + Send + 'static,
 ) -> Result<Response, Error> {
-    let search_term = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
+    let search_term = SearchTerm::new(query.get("matching").unwrap_or_default());
     let limit = query.parse_change_limit()?;
     let layout = query.layout;
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
@@ -173,17 +180,8 @@ async fn respond_with_matches(
     Ok(response)
 }
 
-fn matching_instances<'a>(view: View<'a>, search_term: &'a str) -> impl Iterator<Item = InstanceSummary> + 'a {
-    view.nodes().flat_map(|node| node.instances()).map(|it| summarize_instance(&it)).filter(move |it| {
-        let address = || format!("{}:{}", it.address, it.port).to_lowercase();
-        it.service_id.to_lowercase().contains(search_term) || address().starts_with(search_term)
-    })
-}
-
-/// Returns whether `search_term` is a prefix of `address`. Input with a port must match the whole host.
-fn has_address(address: &str, search_term: &str) -> bool {
-    let is_host = |(host, _): (&str, &str)| host.trim_matches(['[', ']']) == address;
-    address.starts_with(search_term) || search_term.rsplit_once(':').is_some_and(is_host)
+fn all_instances(view: View<'_>) -> impl Iterator<Item = InstanceView<'_>> {
+    view.nodes().flat_map(|node| node.instances())
 }
 
 fn summarize_instance(instance: &InstanceView<'_>) -> InstanceSummary {
@@ -223,21 +221,5 @@ fn summarize_node(node: &NodeView<'_>, history: &History) -> NodeSummary {
         instances: node.instances().count(),
         critical: failing.iter().filter(|check| check.value.status == HealthStatus::Critical).count(),
         since: since.map(format_rfc3339),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_matches_by_prefix_or_with_any_port() {
-        for search_term in ["10.0.2", "10.0.2.7", "10.0.2.7:8000"] {
-            assert!(has_address("10.0.2.7", search_term), "{search_term}");
-        }
-        for search_term in ["0.2.7", "10.0.2.70", "10.0.2:8000"] {
-            assert!(!has_address("10.0.2.7", search_term), "{search_term}");
-        }
-        assert!(has_address("fd00::7", "fd00:") && has_address("fd00::7", "[fd00::7]:8000"));
     }
 }

@@ -7,6 +7,7 @@ mod discovery;
 mod editing;
 mod errors;
 mod failures;
+mod finding;
 mod keys;
 mod nodes;
 mod outages;
@@ -388,7 +389,7 @@ async fn search_finds_instances_by_address() {
     let site = Site::over(WEB);
     for input in ["10.0.3.7:8000", "web-7"] {
         let page = site.get(&format!("/ui/dc1/search?q={input}")).await;
-        assert!(page.text.contains("<code>10.0.3.7:8000</code>") && page.text.contains(">web-7</a>"), "{}", page.text);
+        assert_eq!(page.headers[LOCATION], "/ui/dc1/services/web?node=n7&id=web-7");
     }
     // A search for a service name or a node address lists the service or node, not each of its instances.
     for (input, page) in [("web", "services/web"), ("10.0.2.1", "nodes/n7")] {
