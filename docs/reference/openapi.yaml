@@ -113,18 +113,18 @@ paths:
     get:
       tags: [Catalog]
       operationId: findInstances
-      summary: Search service instances by ID or address
+      summary: Search service instances by ID, address or port
       description: Always a stale read. Filtered by `service:read` and `node:read`.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
         - name: matching
           in: query
-          description: A substring of the instance ID or a prefix of `address:port`. Case-insensitive.
+          description: A substring of the instance ID, a prefix of `address:port`, or a port. Case-insensitive.
           schema: {type: string}
         - $ref: "#/components/parameters/Limit"
       responses:
         "200":
-          description: The matching instances.
+          description: The matching instances, the exact matches first.
           content:
             application/json:
               schema: {type: array, items: {$ref: "#/components/schemas/InstanceSummary"}}
@@ -144,12 +144,12 @@ paths:
         - $ref: "#/components/parameters/Datacenter"
         - name: matching
           in: query
-          description: A substring of a name, ID or tag, or a prefix of an address. Case-insensitive.
+          description: A substring of a name, ID or tag, a prefix of an address, or a port. Case-insensitive.
           schema: {type: string}
         - $ref: "#/components/parameters/Limit"
       responses:
         "200":
-          description: At most `limit` matches of each kind.
+          description: At most `limit` matches of each kind, the exact ones first.
           content:
             application/json:
               schema:

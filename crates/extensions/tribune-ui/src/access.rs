@@ -205,7 +205,6 @@ fn object_page(request: &PageRequest, section: &str, title: &str, actions: Marku
 
 /// Renders the Edit and Delete buttons of the page's object, if the user may use them.
 async fn object_actions(request: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Markup {
-    let home = home_datacenter(request, is_global).await.unwrap_or_else(|_| request.api.datacenter.clone());
     let form = html! {
         form method="post" action=(request.link(&["access", section, request.name(), "delete"])) {
             (request.form_token.field())
@@ -216,13 +215,18 @@ async fn object_actions(request: &PageRequest, section: &str, is_global: bool, c
             div.buttons { button.danger { "Delete permanently" } (cancel_button("delete")) }
         }
     };
+    actions_with_deletion(request, section, is_global, form).await
+}
 
+/// Like [`object_actions`], with `deletion` in the dialog of the Delete button.
+async fn actions_with_deletion(request: &PageRequest, section: &str, is_global: bool, deletion: Markup) -> Markup {
+    let home = home_datacenter(request, is_global).await.unwrap_or_else(|_| request.api.datacenter.clone());
     html! {
         @if request.api.may_write("acl", "").await {
             a.button.primary href={ (request.link_in(&home, &["access", section, request.name()])) "?edit" } {
                 "Edit" @if home != request.api.datacenter { " in " (home) }
             }
-            @if !request.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", form)) }
+            @if !request.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", deletion)) }
         }
     }
 }

@@ -83,7 +83,6 @@ impl FromRequest<Arc<Site>> for SubmittedForm {
 
 impl SubmittedForm {
     /// Returns the contents of the file in a field, or `None` if the user has chosen none.
-    #[allow(dead_code, reason = "no form has a file yet")]
     pub(crate) fn file(&self, field: &str) -> Option<&Bytes> {
         self.files.iter().find(|file| file.field == field).map(|file| &file.contents)
     }

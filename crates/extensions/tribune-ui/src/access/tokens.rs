@@ -12,11 +12,11 @@ use tribune_api::QueryParameters;
 use tribune_api::acl::{ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
 
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{description_field, grants, read, read_object, require_unchanged, respond, wants_form};
+use super::{actions_with_deletion, description_field, grants, read, read_object, require_unchanged, respond, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, Pages, copyable, filter_field, panel};
+use crate::components::{Condition, cancel_button, Pages, copyable, filter_field, panel};
 use crate::duration_text::{duration_text, elapsed};
-use crate::history;
+use crate::{editor, history};
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
 use crate::session::FORM_FIELD;
@@ -151,22 +151,29 @@ async fn is_own(request: &PageRequest, token: &TokenEntry) -> bool {
 }
 
 pub(super) async fn show(request: PageRequest) -> Response {
+    let expanded = match load(&request).await {
+        Ok(expanded) => expanded,
+        Err(failure) => return respond(&request, Err(failure)).await,
+    };
+    let token = &expanded.token;
+    // Only the URL still says after Back which version the restored input is based on.
+    if request.name() != NEW && request.query.has_flag("edit") && editor::base_version(&request).is_none() {
+        return see_other(&editor::editor_link(&request, &token.hash));
+    }
+
     let content = async {
-        let expanded = load(&request).await?;
-        let token = &expanded.token;
         if wants_form(&request).await? {
             return form(&request, token, &QueryParameters::default(), None).await;
         }
 
         let filter = [("author", token.accessor_id.as_str())];
         let changes = history::recent(&request.api, &filter).await;
-        let consequence = if is_own(&request, token).await {
-            "This is your own token: you are logged in with it, and will be logged out. Every other client that uses \
-             it loses its access too."
+        let actions = if is_own(&request, token).await {
+            actions_with_deletion(&request, "tokens", !token.local, own_deletion(&request)).await
         } else {
-            "Every client that uses this token loses its access at once."
+            let consequence = "Every client that uses this token loses its access at once.";
+            object_actions(&request, "tokens", !token.local, consequence).await
         };
-        let actions = object_actions(&request, "tokens", !token.local, consequence).await;
 
         let body = html! {
             div.columns {
@@ -177,6 +184,14 @@ pub(super) async fn show(request: PageRequest) -> Response {
         Ok(object_page(&request, "tokens", display_name(token), actions, body))
     };
     respond(&request, content.await).await
+}
+
+/// Explains why the user's own token cannot be deleted. The API refuses that, so that nobody locks themselves out.
+fn own_deletion(request: &PageRequest) -> Markup {
+    html! {
+        (editor::warning(html! { strong { "This is your own token. " } "To delete it, log in with another one." }))
+        div.buttons { a.button href=(request.login_link()) { "Log in with another token" } (cancel_button("delete")) }
+    }
 }
 
 async fn form(

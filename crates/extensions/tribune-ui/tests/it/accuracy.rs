@@ -150,13 +150,16 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
     ]);
 
     let submit = async |path: &str, hash: &str| {
-        let page = site.get(&format!("{path}?edit")).await.text;
+        let page = site.get(&format!("{path}?edit&version=h1")).await.text;
         let inputs = page.split("<input ").filter_map(|input| {
             let attribute = |name| input.split('>').next()?.split_once(name)?.1.split('"').next();
             Some(format!("{}={}", attribute("name=\"")?, attribute("value=\"")?.replace('=', "%3D")))
         });
-        site.send(Request::post(path), &format!("hash={hash}&confirmed=1&{}", inputs.collect::<Vec<_>>().join("&")))
-            .await
+        site.send(
+            Request::post(path),
+            &format!("hash={hash}&description=edited&{}", inputs.collect::<Vec<_>>().join("&")),
+        )
+        .await
     };
     assert!(submit("/ui/dc1/access/tokens/t", "h0").await.text.contains("Someone else changed this"));
     assert!(!site.has_requested("PUT"));

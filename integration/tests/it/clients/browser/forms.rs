@@ -92,6 +92,7 @@ fn an_edit_survives_an_expired_login_and_a_restart_over_https() {
     console.server.start();
     console.server.wait_for_management();
     console.click("Try again");
+    console.sees("dialog[open]", "Log in again");
     console.enter_token(&console.server.management_token());
     console.has_value("pool", "size = 20\ntimeout = 5");
 }
@@ -138,15 +139,30 @@ fn deleting_the_token_of_the_login_is_announced() {
     let open_deletion = |token: &Value| {
         console.open(&format!("dc1/access/tokens/{}", token["AccessorID"].as_str().unwrap()));
         console.click("Delete");
-        console.sees("#delete", "cannot be undone")
+        console.sees("#delete", "Cancel")
     };
     console.expire_login();
     console.open("login");
     console.enter_token(own["SecretID"].as_str().unwrap());
     console.sees("main", "dc1");
 
-    assert!(!open_deletion(&other).contains("your own token"));
-    assert!(open_deletion(&own).contains("your own token"));
-    console.click("Delete permanently");
-    console.sees("h1", "Your login has ended");
+    let of_other = open_deletion(&other);
+    assert!(of_other.contains("Delete permanently") && !of_other.contains("your own token"), "{of_other}");
+    let of_own = open_deletion(&own);
+    assert!(of_own.contains("your own token") && !of_own.contains("Delete permanently"), "{of_own}");
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn a_token_that_changes_behind_a_reloaded_form_is_a_conflict() {
+    let console = Console::start();
+    console.server.run_as_root("acl token create -description=deploy -policy-name=global-management").unwrap();
+    let id = console.tokens("deploy")[0]["AccessorID"].as_str().unwrap().to_owned();
+    console.open(&format!("dc1/access/tokens/{id}?edit"));
+    console.server.run_as_root(&format!("acl token update -accessor-id={id} -description=theirs")).unwrap();
+    console.browser.reload().unwrap();
+    console.browser.fill("description", "mine").unwrap();
+    console.click("Save");
+    console.sees("main", "Someone else changed this");
+    assert_eq!(console.tokens("theirs").len(), 1);
 }
