@@ -49,5 +49,5 @@ pub use banner::startup_banner;
 pub use daemon::{Daemon, DaemonExit, LEAVE_TIME_MAX};
 
 #[cfg(test)]
-#[path = "../../tribune-core/src/fuzzer.rs"]
+#[path = "../../model/tribune-core/src/fuzzer.rs"]
 mod fuzzer;

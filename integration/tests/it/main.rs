@@ -74,15 +74,24 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Returns the directory of each crate of the product, including the extensions.
 fn crate_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
-    for parent in ["crates", "crates/extensions"] {
-        for entry in std::fs::read_dir(repository().join(parent)).unwrap() {
+    let mut parents = vec![repository().join("crates")];
+    while let Some(parent) = parents.pop() {
+        for entry in std::fs::read_dir(parent).unwrap() {
             let directory = entry.unwrap().path();
             if directory.join("Cargo.toml").exists() {
                 directories.push(directory);
+            } else if directory.is_dir() {
+                parents.push(directory);
             }
         }
     }
     directories
+}
+
+/// Returns the directory of a crate of the product.
+fn crate_directory(package: &str) -> PathBuf {
+    let found = crate_directories().into_iter().find(|directory| directory.ends_with(package));
+    found.unwrap_or_else(|| panic!("there is no crate {package}"))
 }
 
 /// Returns the root of the repository. These tests belong to the package in `crates/tribune`.

@@ -1,4 +1,4 @@
-//! Imports the archives and data directories in `crates/tribune-snapshot/testdata`, and compares Tribune's responses
+//! Imports the archives and data directories in `crates/cluster/tribune-snapshot/testdata`, and compares Tribune's responses
 //! with those that Consul gave for them. No Consul is needed.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const SKIPPED_PATHS: [&str; 7] =
     ["peer", "billing", "config/", "catalog/nodes", "catalog/services", "health/state", "acl/policy/00000000"];
 
 fn fixtures(version: &str) -> PathBuf {
-    repository().join(format!("crates/tribune-snapshot/testdata/consul-{version}"))
+    repository().join(format!("crates/cluster/tribune-snapshot/testdata/consul-{version}"))
 }
 
 fn read_json(file: &Path) -> Value {

@@ -7,63 +7,11 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 use tribune_integration::Scenario;
 
-use crate::{crate_directories, repository};
+use crate::{crate_directories, crate_directory, repository};
 
-/// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: &[(&str, &[&str])] = &[
-    ("api", &["core"]),
-    ("snapshot", &["core", "api", "os"]),
-    ("trace", &["core"]),
-    ("clock", &["core"]),
-    ("net", &["core", "os", "clock", "trace", "trust-store"]),
-    ("auth", &["core", "clock", "trust-store"]),
-    ("history", &["core", "os"]),
-    ("raft", &["core", "clock", "os", "history"]),
-    ("gossip", &["core", "os"]),
-    ("local", &["core", "os", "trust-store"]),
-    ("http", &["core", "os", "clock", "trace", "api", "snapshot", "net", "auth", "history", "raft", "local"]),
-    ("dns", &["core", "os", "trace"]),
-    ("nacos", &["core", "api", "net", "local"]),
-    ("xds", &["core", "net"]),
-    ("auto-join", &["core", "auth", "trust-store", "local"]),
-    ("rpc", &["core", "trace", "api", "net"]),
-    ("rpc-server", &["core", "trace", "net", "rpc"]),
-    ("federation", &["core", "clock", "trace", "api", "net", "rpc", "rpc-server"]),
-    ("client", &["core", "api", "trust-store"]),
-    ("ui", &["os", "api"]),
-    ("takeover", &["core", "os", "api", "snapshot", "clock", "net", "raft", "rpc", "local", "client"]),
-    (
-        "agent",
-        &[
-            "core",
-            "clock",
-            "os",
-            "api",
-            "snapshot",
-            "trace",
-            "trust-store",
-            "net",
-            "auth",
-            "history",
-            "raft",
-            "gossip",
-            "local",
-            "http",
-            "dns",
-            "nacos",
-            "rpc",
-            "rpc-server",
-            "federation",
-            "client",
-            "ui",
-            "takeover",
-            "xds",
-            "auto-join",
-        ],
-    ),
-    ("kubernetes", &["core", "os", "api", "trust-store", "net", "client", "auto-join"]),
-    ("tribune", &["core", "os", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
-];
+/// The directories in `crates`. A crate may depend only on those of its own directory and of the ones before it.
+const LAYERS: [&str; 8] =
+    ["model", "platform", "cluster", "routing", "interfaces", "extensions", "tribune-agent", "tribune"];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
 const AGENT_MODULES: [&str; 29] = [
     "fuzzer",
@@ -160,7 +108,7 @@ const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 4] = [
         &["\"/proc", "\"/sys/", "os::linux", "target_os", "target_vendor", "statvfs"],
         "tribune_os, the only crate that knows the operating system",
         // The paths in tribune-gossip are tests.
-        &["tribune-os", "tribune-gossip/src/attacks", "tribune-gossip/src/fleet.rs"],
+        &["platform/tribune-os", "cluster/tribune-gossip/src/attacks", "tribune-gossip/src/fleet.rs"],
     ),
 ];
 /// Endpoints that must have a scenario directory: all agent, catalog, health, status, KV, session and transaction
@@ -220,14 +168,19 @@ const SHARED: [&str; 3] = ["transport", "permissions", "dns"];
 
 #[test]
 fn crate_dependencies_follow_the_allowed_edges() {
-    for manifest in manifests() {
-        let name = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap();
-        let name = name.strip_prefix("tribune-").unwrap_or(name);
-        let allowed = EDGES.iter().find(|(from, _)| *from == name).map_or(&[][..], |(_, to)| to);
-        for used in dependencies(&manifest) {
-            assert!(allowed.contains(&used.as_str()), "{name} must not use {used}: it may use {allowed:?}");
+    for directory in crate_directories() {
+        for used in dependencies(&directory.join("Cargo.toml")) {
+            let is_lower = layer_of(&crate_directory(&used)) <= layer_of(&directory);
+            assert!(is_lower, "{} must not use {used}, which is in a later layer", directory.display());
         }
     }
+}
+
+/// Returns the position of a crate's directory in [`LAYERS`].
+fn layer_of(directory: &Path) -> usize {
+    let path = directory.strip_prefix(repository().join("crates")).unwrap();
+    let position = LAYERS.iter().position(|layer| path.starts_with(layer));
+    position.unwrap_or_else(|| panic!("{} is in no layer", path.display()))
 }
 
 #[test]
@@ -266,8 +219,7 @@ fn federation_modules_use_only_lower_modules() {
 
 /// Checks that each top-level module of a crate uses only those before it in `modules`, which rules out cycles.
 fn check_module_order(package: &str, modules: &[&str]) {
-    let dir = repository().join("crates").join(package).join("src");
-    assert!(dir.is_dir(), "{package} has moved");
+    let dir = crate_directory(package).join("src");
     for file in sources().iter().filter(|file| file.starts_with(&dir) && !file.ends_with("lib.rs")) {
         let path = file.strip_prefix(&dir).unwrap().to_str().unwrap();
         let module = first_identifier(path);
@@ -453,7 +405,8 @@ fn paths_in_architecture_exist() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
     let named: Vec<&str> = map.split('`').filter(|word| word.contains('/') && !word.contains(' ')).collect();
     let paths = named.iter().filter(|word| word.ends_with(".rs"));
-    let bases = ["", "crates", "crates/tribune-raft/tests"].map(|base| repository().join(base));
+    let mut bases = vec![repository(), crate_directory("tribune-raft").join("tests")];
+    bases.extend(crate_directories().iter().map(|directory| directory.join("..")));
     let (existing, missing): (Vec<&str>, Vec<&str>) =
         paths.partition(|path| bases.iter().any(|base| base.join(path).exists()));
     assert!(missing.is_empty(), "ARCHITECTURE.md names paths that do not exist: {missing:?}");
@@ -487,11 +440,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn manifests() -> Vec<PathBuf> {
-    crate_directories().into_iter().map(|dir| dir.join("Cargo.toml")).collect()
-}
-
-/// Our own crates under `[dependencies]`, without their prefix; tests may use more.
+/// Our own crates under `[dependencies]`. Tests may use more.
 fn dependencies(manifest: &Path) -> Vec<String> {
     let text = fs::read_to_string(manifest).unwrap();
     let mut section = "";
@@ -501,10 +450,8 @@ fn dependencies(manifest: &Path) -> Vec<String> {
             section = line;
         }
         let name = line.split([' ', '.', '=']).next().unwrap_or_default();
-        if let Some(ours) = name.strip_prefix("tribune-")
-            && section == "[dependencies]"
-        {
-            found.push(ours.to_owned());
+        if name.starts_with("tribune-") && section == "[dependencies]" {
+            found.push(name.to_owned());
         }
     }
     found

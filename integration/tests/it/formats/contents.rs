@@ -90,7 +90,7 @@ fn write_keys(agent: &Agent, name: &str) -> Result<()> {
 }
 
 fn write_acls(agent: &Agent, name: &str) -> Result<()> {
-    let public_key = include_str!("../../../../crates/tribune-auth/testdata/rsa_public_key.pem");
+    let public_key = include_str!("../../../../crates/cluster/tribune-auth/testdata/rsa_public_key.pem");
     let identities = json!([{"ServiceName": "db"}]);
     for (kind, body) in [
         ("policy", json!({"Name": name, "Rules": READ_ALL, "Datacenters": ["dc1"]})),

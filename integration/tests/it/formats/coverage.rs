@@ -74,7 +74,7 @@ fn every_kind_of_record_is_in_a_release() {
 #[test]
 fn every_kind_of_file_is_in_a_release() {
     let constant = Regex::new(r#"(?:_FILE|FILE_NAME|_DIR)(?:: &str)? = "([a-z0-9.-]+)";"#).unwrap();
-    let directories = STORING_CRATES.map(|name| repository().join(format!("crates/tribune-{name}/src")));
+    let directories = STORING_CRATES.map(|name| crate::crate_directory(&format!("tribune-{name}")).join("src"));
     let mut missing = BTreeSet::new();
     for source in sources().into_iter().filter(|file| directories.iter().any(|it| file.starts_with(it))) {
         let text = fs::read_to_string(source).unwrap();
@@ -101,7 +101,7 @@ fn archived_files() -> impl Iterator<Item = (PathBuf, Vec<u8>)> {
 
 /// Returns the name of each of [`RECORD_ENUMS`] with each of its variants, from the sources.
 fn record_kinds() -> Vec<(&'static str, String)> {
-    let core = repository().join("crates/tribune-core/src");
+    let core = repository().join("crates/model/tribune-core/src");
     let mut enums = BTreeMap::new();
     for source in sources().into_iter().filter(|file| file.starts_with(&core)) {
         for line in decoded_enums(&fs::read_to_string(source).unwrap()) {

@@ -79,7 +79,7 @@ fn a_copy_with_the_configuration_of_the_original_connects_to_nothing() {
     });
     step("register an external node", || real.operator().ok("PUT", "/v1/catalog/register", &external));
     step("cause an alert", || real.operator().set_health("web", "10.1.0.1", "critical"));
-    let public_key = include_str!("../../../../crates/tribune-auth/testdata/rsa_public_key.pem");
+    let public_key = include_str!("../../../../crates/cluster/tribune-auth/testdata/rsa_public_key.pem");
     let method = json!({"Name": "sso", "Type": "jwt", "Config": {"JWTValidationPubKeys": [public_key]}});
     step("create an auth method", || real.operator().ok("PUT", "/v1/acl/auth-method", &method));
     save(&real);

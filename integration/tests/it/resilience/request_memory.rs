@@ -169,7 +169,7 @@ fn parameter_names() -> BTreeSet<String> {
     }
     let mut names = BTreeSet::new();
     for name in ["tribune-api", "tribune-http"] {
-        collect(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src"), &mut names);
+        collect(&crate::crate_directory(name).join("src"), &mut names);
     }
     for known in ["filter", "tag", "node-meta", "near", "separator", "fallbacks", "sameness-group", "peer"] {
         assert!(names.contains(known), "the search misses the parameter {known}");

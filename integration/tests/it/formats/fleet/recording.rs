@@ -166,7 +166,7 @@ fn record_promoted(mut server: Machine, fleet: &Path) -> Result<()> {
 }
 
 fn record_migrated(fleet: &Path) -> Result<()> {
-    let consul = repository().join("crates/tribune-snapshot/testdata/consul-1.16.4");
+    let consul = repository().join("crates/cluster/tribune-snapshot/testdata/consul-1.16.4");
     let mut server = host("migrated").configured(&snapshot_often());
     succeeded(Command::new("cp").arg("-R").arg(consul.join("client")).arg(server.path("data")).output()?)?;
     // Their targets do not exist.
