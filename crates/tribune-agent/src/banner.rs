@@ -13,13 +13,13 @@ use crate::version;
 pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let network = &settings.network;
     let client: Vec<String> = network.client.iter().map(ToString::to_string).collect();
-    let reach = &daemon.node.parts.advertised;
+    let reach = &daemon.node.advertised;
     let wan = reach.wan_bind_port.map_or(-1, i32::from);
     let is_server = settings.cluster.is_server();
     let bootstraps_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
     let segment = if is_server { "<all>" } else { "<default>" };
     let encrypted = settings.cluster.gossip_key.is_some();
-    let secured = daemon.node.parts.security.uses_tls();
+    let secured = daemon.node.security.uses_tls();
     let auto_encrypt = settings.tls.trust.issues_certificates() || settings.tls.trust.awaits_certificate();
     let lines = [
         ("Version", format!("'{}'", version::TRIBUNE)),
@@ -46,11 +46,11 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
         ),
     ];
 
-    let nacos = daemon.node.parts.served.nacos.first().map(|http| {
+    let nacos = daemon.node.served.nacos.first().map(|http| {
         ("Nacos Addr", format!("{} (HTTP: {}, gRPC: {})", http.ip(), http.port(), http.port() + GRPC_PORT_OFFSET))
     });
     let mut text = String::new();
-    let xds = daemon.node.parts.served.xds.first().map(|address| ("xDS Addr", address.to_string()));
+    let xds = daemon.node.served.xds.first().map(|address| ("xDS Addr", address.to_string()));
     for (name, value) in lines.into_iter().chain(nacos).chain(xds) {
         let _ = writeln!(text, "{name:>18}: {value}");
     }

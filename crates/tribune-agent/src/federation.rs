@@ -1,11 +1,12 @@
 //! A server's role as a gateway of its datacenter: the links to other datacenters, the cache of their services, and the
 //! port for their calls. All traffic uses mTLS.
 
-mod authorities;
-mod ca_reports;
+pub(crate) mod authorities;
+pub(crate) mod ca_reports;
 mod cache_files;
 pub(crate) mod description;
 mod joiner;
+pub(crate) mod kv_replication;
 mod members;
 mod proxying;
 mod replica_log;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
-use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -43,15 +44,12 @@ use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGat
 use crate::data_dir::FEDERATION_DIR;
 use crate::identity::hosts::enrollment_service::{EnrollmentService, REHEARSAL_NEVER_FEDERATES};
 use crate::identity::security::NodeSecurity;
-use crate::leader::{
-    AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus, watch_datacenter_links,
-};
+use crate::leader::{AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
-use crate::local_server::LocalServer;
 use crate::server::ServerAgent;
 use crate::start_context::StartContext;
-use crate::task_set::TaskSet;
+use crate::supervisor::GracefulService;
 
 use cache_files::CacheFiles;
 use description::ServerDescriber;
@@ -64,6 +62,18 @@ pub(crate) use members::local_status;
 
 /// Maximum time for which shutdown waits for the cache to be written.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The error of a server that cannot join other datacenters.
+pub(crate) const NO_FEDERATION: &str = "federation requires a certificate on this server. Set up the first datacenter \
+                 with `tribune init`, run `tribune invite -datacenter=NAME` there, and set up the other with `tribune \
+                 join -wan -invite-file=FILE`. With an external PKI, issue a certificate per server (`tribune tls \
+                 cert create -server -dc=NAME`), set ca_file, cert_file and key_file, and restart";
+
+/// The two ways in which the calls of other datacenters arrive.
+pub(crate) struct WanPortServices {
+    pub(crate) listener: GracefulService,
+    pub(crate) reverse_tunnels: BoxFuture<'static, ()>,
+}
 
 /// This server as a member of the federation of datacenters.
 #[derive(Clone)]
@@ -95,7 +105,7 @@ pub(crate) struct Federation {
 }
 
 impl Federation {
-    /// Assembles the components and loads the cache. Nothing connects until [`Federation::spawn_tasks`].
+    /// Assembles the components and loads the cache. Nothing connects until its services run.
     pub(crate) async fn new(
         context: &StartContext<'_>,
         lan: &GossipPool,
@@ -162,60 +172,34 @@ impl Federation {
         })
     }
 
-    /// Starts the links, the cache and the tasks that follow them, until `stop`.
-    pub(crate) fn spawn_tasks(&self, server: LocalServer, tasks: &mut TaskSet, stop: &CancellationToken) {
-        let links = self.links.clone();
-        let describer = self.describer.clone();
-        let federation = self.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            let linking = async {
-                tokio::join!(
-                    federation.follow_authorities(&server.replica),
-                    federation.announce_blocked_datacenter(&server),
-                    links.run(),
-                    describer.run(),
-                    describer.follow_hostname(),
-                    watch_datacenter_links(&server.replica, &links)
-                )
-            };
-            stopped.run_until_cancelled(linking).await;
-            "the datacenter link task"
-        });
-
-        let mirror = self.mirror.clone();
-        let stopped = stop.clone();
-        let mirroring = async move {
-            stopped.run_until_cancelled(mirror.run()).await;
-            if timeout(SAVE_TIMEOUT, mirror.save()).await.is_err() {
-                warn!("timed out saving the cached services of other datacenters");
-            }
-            "the remote service cache"
-        };
-        tasks.spawn_on(mirroring, &self.request_runtime);
+    /// Keeps the entries of this datacenter's servers in the directory current. Never returns.
+    pub(crate) async fn describe_servers(self) {
+        tokio::join!(self.describer.run(), self.describer.follow_hostname());
     }
 
-    /// Starts ACL replication, which runs on the leader whenever another datacenter is the primary, until `stop`.
-    /// Requests to the primary carry `token`, if set.
-    pub(crate) fn replicate_acl(
+    /// Follows the services of other datacenters until `stop`, and then saves them.
+    pub(crate) async fn run_mirror(self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.mirror.run()).await;
+        if timeout(SAVE_TIMEOUT, self.mirror.save()).await.is_err() {
+            warn!("timed out saving the cached services of other datacenters");
+        }
+    }
+
+    /// Returns the leader's duty to replicate ACLs whenever another datacenter is the primary. Requests to the primary
+    /// carry `token`, if set.
+    pub(crate) fn acl_replicator(
         &self,
         replica: Replica,
         configured_primary: DatacenterName,
         token: ReplicationToken,
         on_consul: Option<Arc<ConsulDatacenters>>,
-        tasks: &mut TaskSet,
-        stop: CancellationToken,
-    ) {
+    ) -> AclReplicator {
         let status = self.acl_replication.clone();
         let forwarder = self.forwarder.clone();
         let own = self.own_datacenter.clone();
         let topology = Arc::new(self.links.clone());
         let consul = on_consul.map(|on_consul| self.consul_acl_source(on_consul));
-        let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status, consul };
-        tasks.spawn(async move {
-            replicator.run(stop).await;
-            "the ACL replication task"
-        });
+        AclReplicator { replica, forwarder, topology, own, configured_primary, token, status, consul }
     }
 
     /// Replication takes a link as soon as there is one, because other requests wait for the admission that it brings.
@@ -256,16 +240,14 @@ impl Federation {
         self.describer.leave().await;
     }
 
-    /// Serves calls from other datacenters until `stop`.
-    pub(crate) fn serve_datacenters(
+    /// Returns the services that serve calls from other datacenters.
+    pub(crate) fn wan_port(
         &self,
         listener: TcpListener,
         enrollment: Arc<EnrollmentService>,
         admissions: Arc<dyn AdmissionWriter>,
         context: NodeListenerContext<'_>,
-        tasks: &mut TaskSet,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<WanPortServices> {
         let NodeListenerContext { settings, frontend, rpc_service, .. } = context;
         let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
@@ -289,9 +271,12 @@ impl Federation {
         let links = self.links.clone();
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };
-        tasks.spawn_until(&stop, "the reverse tunnel task", async move { tunnels.run().await });
-        tasks.spawn(acceptor.serve(wan_service, stop.cancelled_owned()).map(|()| "the WAN listener"));
-        Ok(())
+        let listener: GracefulService = Box::new(move |stop| {
+            Box::pin(async move {
+                acceptor.serve(wan_service, stop.cancelled_owned()).await;
+            })
+        });
+        Ok(WanPortServices { listener, reverse_tunnels: Box::pin(async move { tunnels.run().await }) })
     }
 }
 

@@ -1,7 +1,12 @@
-//! Starts the gossip pool of a node from its settings.
+//! Starts the gossip pool of a node from its settings. The modules are the services that use it on every agent.
 
 pub(crate) mod coordinate_updater;
+pub(crate) mod kept_address;
 pub(crate) mod retry_join;
+pub(crate) mod shortage;
+pub(crate) mod sync_lag;
+pub(crate) mod sync_requests;
+pub(crate) mod user_events;
 
 use std::path::PathBuf;
 use std::sync::Arc;

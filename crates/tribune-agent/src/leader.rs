@@ -24,15 +24,13 @@ mod node_batches;
 mod node_expiry;
 mod restored_nodes;
 pub(crate) mod session_expiry;
-mod while_leading;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{
@@ -42,7 +40,7 @@ use tribune_core::membership::{
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::NodeClient;
-use tribune_raft::{RaftRole, Replica};
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 
 use crate::config::settings::Settings;
 use crate::identity::hosts::reaping::reap_hosts;
@@ -50,14 +48,14 @@ use crate::local_server::LocalServer;
 use crate::membership;
 
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
+pub(crate) use acl_primary::follow_primary;
 pub(crate) use acl_replication::{
     AclReplicator, ConsulAclSource, ReplicaAdmissionWriter, ReplicationToken, SharedReplicationStatus,
     record_replication_gauges,
 };
 pub(crate) use announcements::announce_leaders;
 pub(crate) use autopilot::{SharedHealthReport, current_timestamp};
-pub(crate) use datacenter_links::watch_datacenter_links;
-pub(crate) use while_leading::repeat_while_leading;
+pub(crate) use datacenter_links::{LinkHistory, log_primary_disagreements};
 
 use autopilot::AutopilotLoop;
 use certified_servers::CertifiedServers;
@@ -100,6 +98,8 @@ pub(crate) struct LeaderLoop {
     has_access_control: bool,
     /// The configuration entries to create at the start of each term, unless they exist.
     bootstrap_entries: Vec<ConfigEntry>,
+    /// The members that had left or failed before this server was elected.
+    inherited: Arc<InheritedDepartures>,
     authority: Authority,
 }
 
@@ -123,6 +123,9 @@ impl LeaderLoop {
             health_report,
             requires_enrollment: settings.acl.enabled && settings.tls.trust.has_ca_key(),
         };
+        // A server that never leads reports these too.
+        record_following();
+        autopilot.mass_failure_guard.reset();
         Self {
             replica,
             pool,
@@ -133,62 +136,20 @@ impl LeaderLoop {
             reconnect_timeout: settings.cluster.reconnect_timeout,
             has_access_control: settings.acl.enabled,
             bootstrap_entries: settings.config_entries.clone(),
+            inherited: Arc::default(),
             authority: Authority::unrestricted(),
         }
     }
 
-    /// Runs rounds whenever this server leads, until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let inherited = InheritedDepartures::default();
-        tokio::select! {
-            () = inherited.follow_gossip(&self.pool, &self.replica) => {}
-            () = self.follow_roles(&inherited, stop) => {}
-        }
+    /// Returns the task that prepares a follower for its next term, by noting when members leave or fail.
+    pub(crate) fn follow_departures(&self) -> impl Future<Output = ()> + use<> {
+        let inherited = self.inherited.clone();
+        let pool = self.pool.clone();
+        let replica = self.replica.clone();
+        async move { inherited.follow_gossip(&pool, &replica).await }
     }
 
-    async fn follow_roles(&self, inherited: &InheritedDepartures, stop: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            self.enter_role(current);
-            let rounds = async {
-                match current {
-                    RaftRole::Leader { term } => {
-                        tokio::join!(
-                            self.watch_members(term, inherited),
-                            ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
-                            self.autopilot.run(term),
-                            Box::pin(reap_hosts(&self.replica, term, self.reconnect_timeout)),
-                            config_entries::create_missing_entries(&self.replica, term, &self.bootstrap_entries),
-                            self.certified_servers.certify_servers()
-                        );
-                    }
-                    RaftRole::Other => std::future::pending().await,
-                }
-            };
-            role = tokio::select! {
-                () = stop.cancelled() => None,
-                next = leadership.next_role() => next,
-                () = rounds => role,
-            };
-        }
-    }
-
-    fn enter_role(&self, role: RaftRole) {
-        match role {
-            RaftRole::Leader { term } => info!(term, "cluster leadership acquired"),
-            RaftRole::Other => {
-                info!("this server is not the leader");
-                self.autopilot.health_report.store(None);
-                self.autopilot.mass_failure_guard.reset();
-                member_restriction::record_unverified(0);
-                record_stalled(0);
-            }
-        }
-        metrics::gauge!("server.isLeader").set(f64::from(u8::from(role != RaftRole::Other)));
-    }
-
-    async fn watch_members(&self, term: u64, inherited: &InheritedDepartures) {
+    async fn watch_members(&self, term: &LeaderTerm) {
         let mut changes = self.pool.changes();
         let mut quorum = GossipQuorum::default();
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
@@ -217,7 +178,7 @@ impl LeaderLoop {
                 }
                 self.propose_commands(term, mark_missing_nodes(&members, state.view(&self.authority))).await;
             }
-            let mut doubted = inherited.doubt(&mut members, state.view(&self.authority), elected);
+            let mut doubted = self.inherited.doubt(&mut members, state.view(&self.authority), elected);
             doubted.truncate(RETURN_QUESTIONS_MAX);
             // This precedes the restriction, which hides the departure of a member whose node is already gone.
             for node in departures.fail_unmonitored(&mut members, state.view(&self.authority)) {
@@ -296,7 +257,13 @@ impl LeaderLoop {
     }
 
     /// Reconciles the catalog with the members once; returns the index of the state that was compared.
-    async fn reconcile_once(&self, term: u64, members: &[Member], unknown_nodes: UnknownNodes, state: &State) -> Index {
+    async fn reconcile_once(
+        &self,
+        term: &LeaderTerm,
+        members: &[Member],
+        unknown_nodes: UnknownNodes,
+        state: &State,
+    ) -> Index {
         let started = Instant::now();
         let seen = state.index();
         match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
@@ -307,13 +274,13 @@ impl LeaderLoop {
         seen
     }
 
-    async fn propose_commands(&self, term: u64, commands: Vec<Command>) {
+    async fn propose_commands(&self, term: &LeaderTerm, commands: Vec<Command>) {
         propose_by_node(commands, |command| self.propose_command(term, command)).await;
     }
 
     /// Proposes a command. On failure, the next round proposes it again if it is still needed.
-    async fn propose_command(&self, term: u64, command: Command) {
-        match self.replica.propose_as_leader(term, &self.authority, command).await {
+    async fn propose_command(&self, term: &LeaderTerm, command: Command) {
+        match term.propose(command).await {
             Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "catalog rejected a member update"),
             Ok(_) => debug!("reconciled the catalog with the members"),
             Err(error) => warn!(%error, "failed to reconcile the catalog with the members"),
@@ -330,6 +297,39 @@ impl LeaderLoop {
         }
         futures::future::select_all(waits).await;
     }
+}
+
+impl LeaderDuty for LeaderLoop {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            info!(term = term.number(), "cluster leadership acquired");
+            metrics::gauge!("server.isLeader").set(1.0);
+            tokio::join!(
+                self.watch_members(term),
+                ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
+                self.autopilot.run(term),
+                Box::pin(reap_hosts(&self.replica, term, self.reconnect_timeout)),
+                config_entries::create_missing_entries(term, &self.bootstrap_entries),
+                self.certified_servers.certify_servers()
+            );
+        })
+    }
+
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            info!("this server is not the leader");
+            self.autopilot.health_report.store(None);
+            self.autopilot.mass_failure_guard.reset();
+            record_following();
+        })
+    }
+}
+
+/// Sets the gauges that only a leader raises.
+fn record_following() {
+    metrics::gauge!("server.isLeader").set(0.0);
+    member_restriction::record_unverified(0);
+    record_stalled(0);
 }
 
 /// Returns the live, enrolled members that have no node, as after a host was given up during a long suspend. Only their
@@ -349,4 +349,16 @@ fn sync_lags(members: &[GossipMember]) -> BTreeMap<FoldedName, SyncLag> {
 
 fn record_stalled(count: usize) {
     metrics::gauge!("tribune.members.stalled").set(count as f64);
+}
+
+/// Runs a duty as the supervisor of an agent does.
+#[cfg(test)]
+fn spawn_duty(
+    replica: &Replica,
+    duty: Arc<dyn LeaderDuty>,
+    stop: &tokio_util::sync::CancellationToken,
+) -> tokio::task::JoinHandle<()> {
+    let replica = replica.clone();
+    let stop = stop.clone();
+    tokio::spawn(async move { replica.run_duty(&*duty, &stop).await })
 }

@@ -15,13 +15,15 @@ pub mod operator_socket;
 mod rpc_message;
 pub mod runtimes;
 pub mod shell;
-mod task_set;
+mod supervisor;
+mod takeover_status;
 pub mod telemetry;
 pub mod version;
 pub mod watch;
 
 // The configuration, and what is derived from it.
 pub mod config;
+mod live_settings;
 pub mod membership;
 mod start_context;
 
@@ -38,12 +40,23 @@ pub mod setup;
 // The roles of a node.
 mod client;
 mod federation;
+mod role;
 mod server;
+
+// What runs on top of either role.
+mod api;
+mod diagnosis;
+mod local_agent;
+mod protocols;
+mod provisional;
+mod readiness;
+mod reload;
+mod setup_completion;
+mod takeover;
 
 // The assembled node.
 mod banner;
 mod daemon;
-pub mod node;
 
 pub use banner::startup_banner;
 pub use daemon::{Daemon, DaemonExit, LEAVE_TIME_MAX};

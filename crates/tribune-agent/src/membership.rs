@@ -21,6 +21,12 @@ use crate::version;
 
 pub(crate) use tribune_api::agent::{AWAITS_LOG, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, RECOVERY_TAG};
 
+/// Tag added to listed members, with the reason this node has no connection to them.
+pub const REFUSED_TAG: &str = "refused";
+
+/// Tag added to a server that is not federated, when it is listed as a WAN member.
+pub const ALONE_TAG: &str = "alone";
+
 /// The value of [`ROLE_TAG`] for client agents.
 const CLIENT_ROLE: &str = "node";
 
@@ -72,6 +78,17 @@ pub(crate) struct AdvertisedAddresses {
     pub(crate) wan_bind_port: Option<u16>,
     /// The metrics port, at the address of `lan`.
     pub(crate) metrics_port: Option<u16>,
+}
+
+impl AdvertisedAddresses {
+    /// Returns the default port for join addresses. This is the node's own, because a deployment uses the same on all
+    /// nodes.
+    pub(crate) fn gossip_port(&self, wan: bool) -> u16 {
+        match self.wan_bind_port {
+            Some(port) if wan => port,
+            _ => self.lan.port(),
+        }
+    }
 }
 
 pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {

@@ -1,5 +1,4 @@
-//! The parts specific to a server: its Raft replica, its leader tasks, and the RPC port for the datacenter's other
-//! nodes.
+//! The parts specific to a server: its Raft replica, and the RPC port for the datacenter's other nodes.
 
 mod bootstrap;
 pub(crate) mod disk_usage;
@@ -11,12 +10,11 @@ pub(crate) mod rpc_server;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use arc_swap::ArcSwapOption;
-use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
@@ -29,7 +27,7 @@ use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage,
 use tribune_rpc_server::ServiceClientObserver;
 
 use crate::backup::restored_state::apply_restored_state;
-use crate::config::settings::{BootstrapMode, NodeRole, Settings};
+use crate::config::settings::{BootstrapMode, ClusterSettings, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;
 use crate::identity::ca::agent_ca_store::AgentCaStore;
 use crate::identity::certificates::issuer::CertificateIssuer;
@@ -37,8 +35,7 @@ use crate::identity::gossip_keys::rotation::GossipKeyRotation;
 use crate::identity::hosts::enrollment_service::EnrollmentService;
 use crate::identity::hosts::replicated_hosts::ReplicatedHosts;
 use crate::identity::security::NodeSecurity;
-use crate::leader::session_expiry::SessionLeases;
-use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
+use crate::leader::SharedHealthReport;
 use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::local_server::LocalServer;
@@ -46,7 +43,7 @@ use crate::local_server::server_addresses::ServerAddresses;
 use crate::membership;
 use crate::setup::setup_file::PendingSetup;
 use crate::start_context::StartContext;
-use crate::task_set::{TaskSet, may_complete};
+use crate::supervisor::GracefulService;
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use external_checks::ConfiguredExternalChecks;
@@ -93,7 +90,7 @@ pub(crate) struct ServerAgent {
     /// `None` without the built-in CA, because members that are not enrolled could not fetch a new key.
     pub(crate) key_rotation: Option<Arc<GossipKeyRotation>>,
     /// Empty until the node runs, and in a rehearsal copy.
-    pub(crate) external_checks: Arc<ArcSwapOption<ConfiguredExternalChecks>>,
+    pub(crate) external_checks: watch::Sender<Option<Arc<ConfiguredExternalChecks>>>,
     bootstrap_voter: Arc<BootstrapVoter>,
     /// Set if this server asks other nodes before it bootstraps alone.
     lone_bootstrap: Option<Arc<LoneBootstrap>>,
@@ -167,7 +164,7 @@ impl ServerAgent {
             health_report: SharedHealthReport::default(),
             local,
             agent_ca,
-            external_checks: Arc::default(),
+            external_checks: watch::Sender::new(None),
             bootstrap_voter: Arc::default(),
             lone_bootstrap,
             request_runtime: request_runtime.clone(),
@@ -177,6 +174,12 @@ impl ServerAgent {
             server.announce_cluster_id().await;
         }
         Ok(server)
+    }
+
+    /// Maintains the gossip tags that describe this server's log. Never returns.
+    pub(crate) async fn announce_tags(self) {
+        self.announce_cluster_id().await;
+        tokio::join!(self.announce_log_recovery(), self.announce_restores());
     }
 
     /// Puts the id of this server's cluster into its tags, as soon as it belongs to one.
@@ -215,16 +218,14 @@ impl ServerAgent {
         }
     }
 
-    /// Serves RPCs from other nodes until `stop`.
-    pub(crate) fn serve_rpc(
+    /// Returns the service that serves RPCs from other nodes.
+    pub(crate) fn rpc_port(
         &self,
         listener: TcpListener,
         security: &NodeSecurity,
         context: NodeListenerContext<'_>,
         services: RpcPortServices,
-        tasks: &mut TaskSet,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<GracefulService> {
         let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
         let requires_certificate = settings.tls.trust.requires_certificate();
@@ -253,67 +254,23 @@ impl ServerAgent {
             agent: self.clone(),
             requests: metrics::counter!("rpc.request"),
         };
-
-        if let Some(store) = self.agent_ca.clone().filter(|store| !store.is_builtin) {
-            let local = self.local.clone();
-            tasks.spawn_until(&stop, "the auto_encrypt CA sync task", async move { store.run(&local).await });
-        }
-
-        tasks.spawn(acceptor.serve(service.into_service(), stop.cancelled_owned()).map(|()| "the RPC listener"));
-        Ok(())
+        Ok(Box::new(move |stop| {
+            Box::pin(async move {
+                acceptor.serve(service.into_service(), stop.cancelled_owned()).await;
+            })
+        }))
     }
 
-    /// Starts the bootstrap task, if the datacenter does not exist yet, and the leader tasks.
-    pub(crate) fn spawn_tasks(
-        &self,
-        settings: &Settings,
-        record: tribune_core::Node,
-        tasks: &mut TaskSet,
-        stop: CancellationToken,
-    ) {
+    /// Returns the service that ends once the datacenter exists, or `None` if this server takes no part in creating it.
+    pub(crate) fn bootstrap(&self, cluster: &ClusterSettings) -> Option<BoxFuture<'static, ()>> {
         let voter = self.bootstrap_voter.clone();
-        let bootstrap_expect = settings.cluster.bootstrap_expect();
-        let bootstrapper = Bootstrapper { local: self.local.clone(), bootstrap_expect, voter };
+        let bootstrapper =
+            Bootstrapper { local: self.local.clone(), bootstrap_expect: cluster.bootstrap_expect(), voter };
         if let Some(lone) = self.lone_bootstrap.clone() {
-            let bootstrapping = async move { lone.wait_for_datacenter(&bootstrapper).await };
-            tasks.spawn_until(&stop, "the bootstrap task", may_complete(bootstrapping));
-        } else if let NodeRole::Server { bootstrap: BootstrapMode::Expect(_), .. } = settings.cluster.role {
-            let bootstrapping = async move { bootstrapper.wait_for_datacenter().await };
-            tasks.spawn_until(&stop, "the bootstrap task", may_complete(bootstrapping));
+            return Some(Box::pin(async move { lone.wait_for_datacenter(&bootstrapper).await }));
         }
-
-        let server = self.clone();
-        tasks.spawn_until(&stop, "the gossip tag task", async move {
-            server.announce_cluster_id().await;
-            tokio::join!(server.announce_log_recovery(), server.announce_restores());
-        });
-
-        let local = self.local.clone();
-        tasks.spawn_until(&stop, "the server address task", async move {
-            local.addresses.update_membership(&local.replica, &local.own_info).await;
-        });
-        if settings.acl.enabled {
-            let local = self.local.clone();
-            let sharing = async move { share_registered_addresses(&local.replica, &local.pool).await };
-            tasks.spawn_until(&stop, "the registered address task", sharing);
-        }
-
-        tasks.spawn(announce_leaders(self.replica.clone(), stop.clone()).map(|()| "the leader announcement task"));
-
-        let replica = self.replica.clone();
-        tasks.spawn_until(&stop, "the clock task", async move { replica.keep_time().await });
-
-        let session_leases = SessionLeases::new(self.replica.clone());
-        let stopped = stop.clone();
-        let measuring = async move {
-            session_leases.run(stopped).await;
-            "the session lease task"
-        };
-        // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
-        tasks.spawn_on(measuring, &self.request_runtime);
-
-        let leader_loop = LeaderLoop::new(self.local.clone(), self.health_report.clone(), record, settings);
-        tasks.spawn(leader_loop.run(stop).map(|()| "the leader loop"));
+        let NodeRole::Server { bootstrap: BootstrapMode::Expect(_), .. } = cluster.role else { return None };
+        Some(Box::pin(async move { bootstrapper.wait_for_datacenter().await }))
     }
 
     /// Returns the callback that counts the lookups that other nodes report.

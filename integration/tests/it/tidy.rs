@@ -13,7 +13,7 @@ use crate::{crate_directories, crate_directory, repository};
 const LAYERS: [&str; 8] =
     ["model", "platform", "cluster", "routing", "interfaces", "extensions", "tribune-agent", "tribune"];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 29] = [
+const AGENT_MODULES: [&str; 40] = [
     "fuzzer",
     "data_dir",
     "host_port",
@@ -22,11 +22,13 @@ const AGENT_MODULES: [&str; 29] = [
     "rpc_message",
     "runtimes",
     "shell",
-    "task_set",
+    "supervisor",
+    "takeover_status",
     "telemetry",
     "version",
     "watch",
     "config",
+    "live_settings",
     "membership",
     "start_context",
     "local_server",
@@ -40,7 +42,16 @@ const AGENT_MODULES: [&str; 29] = [
     "client",
     "server",
     "federation",
-    "node",
+    "role",
+    "local_agent",
+    "setup_completion",
+    "takeover",
+    "provisional",
+    "readiness",
+    "protocols",
+    "diagnosis",
+    "api",
+    "reload",
     "daemon",
     "banner",
 ];

@@ -13,6 +13,7 @@ mod transport;
 
 mod admin;
 mod cluster;
+mod leader_duty;
 mod leadership;
 mod replica;
 mod watches;
@@ -56,6 +57,7 @@ pub use config::{Config, DISK_STALL_MAX, RaftSettings, ReplicaStorage, ServerInf
 pub use data_directory::{is_directory_unused, read_cluster_id};
 pub use disk_space::ServerDiskNeeds;
 pub use error::{Error, ReplicaStartError};
+pub use leader_duty::{LeaderDuty, LeaderTerm};
 pub use leadership::LeadershipWatch;
 pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};
 pub use recovery::seeding::seed_cluster;

@@ -32,7 +32,7 @@ use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_core::{Authority, Authorizer, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State};
 use tribune_net::PeerRole;
-use tribune_raft::{RaftRole, Replica};
+use tribune_raft::{LeaderDuty, LeaderTerm, RaftRole, Replica};
 
 use crate::consul_api::ConsulApi;
 use crate::datacenters::ConsulDatacenters;
@@ -54,6 +54,9 @@ const DNS_GRACE: Duration = Duration::from_secs(1);
 
 /// Timeout for checking an operator's token with Consul.
 const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Why a job has failed, or is unknown.
+const LEADER_CHANGED: &str = "the leader has changed";
 
 /// What a coordinator needs to run jobs.
 pub struct CoordinatorConfig {
@@ -126,8 +129,25 @@ pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
     }
 }
 
+impl LeaderDuty for TakeoverCoordinator {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        // A job whose token was still being checked when an earlier term ended must not start now.
+        self.finish_job(Err(LEADER_CHANGED.to_owned()));
+        Box::pin(self.run_jobs(term))
+    }
+
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.finish_job(Err(LEADER_CHANGED.to_owned()));
+            if let Some(config) = &self.config {
+                refresh::announce(config, &Default::default()).await;
+            }
+        })
+    }
+}
+
 impl TakeoverCoordinator {
-    /// Creates a coordinator, which does nothing until [`Self::run`]. `find_member` looks up a name in gossip.
+    /// Creates a coordinator, which does nothing until it runs as a [`LeaderDuty`]. `find_member` looks up a name in gossip.
     pub fn new(
         replica: Replica,
         config: Option<CoordinatorConfig>,
@@ -146,31 +166,8 @@ impl TakeoverCoordinator {
         }
     }
 
-    /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
-    pub fn run(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let mut leadership = self.replica.watch_leadership();
-            let mut role = leadership.next_role().await;
-            while let Some(current) = role {
-                let lead = async {
-                    match current {
-                        RaftRole::Leader { term } => self.lead(term).await,
-                        RaftRole::Other => std::future::pending().await,
-                    }
-                };
-                role = tokio::select! {
-                    next = leadership.next_role() => next,
-                    () = lead => role,
-                };
-                self.finish_job(Err("the leader has changed".to_owned()));
-                if let Some(config) = self.config.as_ref().filter(|_| role.is_some() && current != RaftRole::Other) {
-                    refresh::announce(config, &Default::default()).await;
-                }
-            }
-        })
-    }
-
-    async fn lead(&self, term: u64) {
+    /// Runs the jobs of one term. Never returns.
+    async fn run_jobs(&self, term: &LeaderTerm) {
         let mut is_recovered = false;
         let mut has_record = false;
         let mut refresher = self.config.as_ref().map(|config| ConsulRefresher::new(self, config, term));
@@ -202,7 +199,7 @@ impl TakeoverCoordinator {
 
     /// Records a switch that only Consul's marker knows of, because the servers have lost their log. Returns
     /// `false` if the marker must be read again.
-    async fn recover_state(&self, term: u64) -> bool {
+    async fn recover_state(&self, term: &LeaderTerm) -> bool {
         let Some(config) = &self.config else { return true };
         let Ok(state) = self.replica.confirmed_state().await.map(|state| state.takeover()) else { return false };
         if state.version > 0 {
@@ -219,7 +216,7 @@ impl TakeoverCoordinator {
     }
 
     /// Stops discovery from Tribune's copy, if Consul has resumed.
-    async fn retire_copy(&self, term: u64) {
+    async fn retire_copy(&self, term: &LeaderTerm) {
         let state = self.replica.takeover();
         if state.is_consul_in_charge() && !state.is_paused && !state.is_idle {
             sleep(DNS_GRACE).await;
@@ -233,7 +230,7 @@ impl TakeoverCoordinator {
     }
 
     /// Lets agents resume on the registry in charge, if they are paused.
-    async fn end_pause(&self, term: u64) {
+    async fn end_pause(&self, term: &LeaderTerm) {
         let state = self.replica.state().takeover();
         if state.is_paused
             && let Err(error) = self.commit(term, state.resumed_on(state.registry)).await
@@ -243,9 +240,8 @@ impl TakeoverCoordinator {
     }
 
     /// Records the successor of the current state, and wakes the agents' polls.
-    async fn commit(&self, term: u64, next: TakeoverState) -> Result<(), String> {
-        let everything = Authority::unrestricted();
-        let outcome = self.replica.propose_as_leader(term, &everything, Command::SetTakeover(next)).await;
+    async fn commit(&self, term: &LeaderTerm, next: TakeoverState) -> Result<(), String> {
+        let outcome = term.propose(Command::SetTakeover(next)).await;
         self.survey.send_replace(None);
         match outcome.map_err(|error| error.to_string())? {
             CommandOutcome::Applied => Ok(()),
@@ -320,7 +316,7 @@ impl TakeoverCoordinator {
 
     fn read_job(&self, id: &str) -> LeaderReply {
         let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
-        job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
+        job.map_or_else(|| LeaderReply::Refused(404, LEADER_CHANGED.to_owned()), LeaderReply::Job)
     }
 
     fn is_leader(&self) -> bool {

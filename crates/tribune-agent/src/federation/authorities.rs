@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 use tribune_core::acl::{AclChange, DatacenterAdmission, InvitedRole};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, Catalog, Command, DatacenterName, State, Topic};
 use tribune_federation::WanTopology;
-use tribune_raft::Replica;
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 
 use super::Federation;
 
@@ -23,25 +24,42 @@ const ROUND_PAUSE: Duration = Duration::from_millis(20);
 /// The CA certificates of other datacenters, in DER.
 type AuthoritiesByName = BTreeMap<DatacenterName, Vec<Vec<u8>>>;
 
+/// The primary's duty to tell the datacenters that share its external CA of a new `ca_file`.
+pub(crate) struct SharedCaUpdates {
+    pub(crate) federation: Federation,
+    pub(crate) replica: Replica,
+}
+
+impl LeaderDuty for SharedCaUpdates {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            loop {
+                let update = self.federation.shared_ca_update(&self.replica.state());
+                if let Some(change) = update
+                    && let Err(error) = term.propose(Command::Acl(Box::new(change))).await
+                {
+                    debug!(%error, "failed to record the new external CA for the invited datacenters");
+                }
+                // A reload of the file changes no state that could be waited for.
+                sleep(ROUND_INTERVAL).await;
+            }
+        })
+    }
+}
+
 impl Federation {
     /// Follows the admissions and invitations in the state. Never returns.
-    pub(super) async fn follow_authorities(&self, replica: &Replica) {
+    pub(crate) async fn follow_authorities(self, replica: Replica) {
         let mut known = AuthoritiesByName::new();
         let mut applied = None;
         loop {
             let state =
-                Catalog::cached(replica, &Topic::Acl, &Authority::Unrestricted).unwrap_or_else(|| replica.state());
+                Catalog::cached(&replica, &Topic::Acl, &Authority::Unrestricted).unwrap_or_else(|| replica.state());
             let index = state.index_of(&Topic::Acl);
             if applied.replace(index) != Some(index) {
                 known = self.apply_authorities(state.acl(), &known);
             }
-            let update = self.shared_ca_update(&state).filter(|_| replica.cluster().is_leader);
             drop(state);
-            if let Some(change) = update
-                && let Err(error) = replica.propose(&Authority::Unrestricted, Command::Acl(Box::new(change))).await
-            {
-                debug!(%error, "failed to record the new external CA for the invited datacenters");
-            }
             sleep(ROUND_PAUSE).await;
             replica.changed(&Topic::Acl, index, Instant::now() + ROUND_INTERVAL).await;
         }

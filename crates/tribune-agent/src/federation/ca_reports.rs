@@ -1,15 +1,16 @@
 //! Reports this datacenter's rotated CA to the others, until each has confirmed that it trusts only the new root.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use tribune_api::ca::OutdatedPeer;
-use tribune_core::{Authority, Backoff, Command, DatacenterName};
+use tribune_core::{Backoff, Command, DatacenterName};
 use tribune_federation::{WanTopology, root_replacement};
 use tribune_net::CaHistory;
-use tribune_raft::Replica;
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 
 use super::Federation;
 use crate::identity::ca::trusted_roots::TrustedRoots;
@@ -23,9 +24,22 @@ const REPORT_BACKOFF: Backoff = Backoff::new(CHECK_INTERVAL, Duration::from_secs
 /// How long a datacenter may take to respond.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The leader's duty to report the rotations of the built-in CA.
+pub(crate) struct CaReports {
+    pub(crate) federation: Federation,
+    pub(crate) replica: Replica,
+    pub(crate) roots: Arc<TrustedRoots>,
+}
+
+impl LeaderDuty for CaReports {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(self.federation.report_rotations(term, &self.replica, &self.roots))
+    }
+}
+
 impl Federation {
-    /// Reports while this server leads. Never returns.
-    pub(crate) async fn report_rotations(&self, replica: &Replica, roots: &TrustedRoots) {
+    /// Never returns.
+    async fn report_rotations(&self, term: &LeaderTerm, replica: &Replica, roots: &TrustedRoots) {
         let mut backoff = REPORT_BACKOFF;
         let mut due = Instant::now();
         let mut previous = Vec::new();
@@ -33,10 +47,7 @@ impl Federation {
             sleep(CHECK_INTERVAL).await;
             // Until the retirement, a server of this datacenter may still present a certificate of the old root.
             let Some(history) = roots.history().filter(|history| !history.version.is_rotating()) else { continue };
-            if !replica.cluster().is_leader {
-                continue;
-            }
-            self.update_own_record(replica, &history).await;
+            self.update_own_record(term, replica, &history).await;
 
             let mut targets = self.reachability();
             targets.retain(|name, is_reachable| *is_reachable && self.is_outdated(name, history.version.generation));
@@ -64,7 +75,7 @@ impl Federation {
     }
 
     /// Acts on a record of this datacenter that has an old root, as it also may after a promotion or a rebuild.
-    async fn update_own_record(&self, replica: &Replica, history: &CaHistory) {
+    async fn update_own_record(&self, term: &LeaderTerm, replica: &Replica, history: &CaHistory) {
         let Some(change) = root_replacement(replica.state().acl(), &self.own_datacenter, history) else { return };
         // Without replication from the primary, the record stays old although the others have the new root.
         if self.acl_replication.load().current_error().is_none() {
@@ -73,7 +84,7 @@ impl Federation {
         let configured = WanTopology::acl_primary(&self.links);
         let primary = configured.map(|configured| replica.state().federation().primary(&configured).clone());
         if primary.as_ref() == Some(&self.own_datacenter)
-            && let Err(error) = replica.propose(&Authority::Unrestricted, Command::Acl(Box::new(change))).await
+            && let Err(error) = term.propose(Command::Acl(Box::new(change))).await
         {
             debug!(%error, "failed to record the new root of this datacenter");
         }

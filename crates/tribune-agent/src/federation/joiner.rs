@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::federation::LinkState;
 use tribune_core::{Backoff, DatacenterName};
@@ -114,12 +113,8 @@ impl WanJoiner {
         }
     }
 
-    /// Keeps this datacenter joined until `stop`. Returns the reason when it gives up.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
-        stop.run_until_cancelled(self.keep_joined()).await.unwrap_or(Ok(()))
-    }
-
-    async fn keep_joined(&mut self) -> Result<(), String> {
+    /// Keeps this datacenter joined. Returns only when it gives up, with the reason.
+    pub(crate) async fn run(mut self) -> Result<(), String> {
         let links = self.federation.links.clone();
         let own = self.federation.own_datacenter.clone();
         let mut changes = links.changes();

@@ -28,7 +28,7 @@ impl Federation {
     }
 
     /// Announces the first datacenter that this server reaches only through another. Never returns.
-    pub(super) async fn announce_blocked_datacenter(&self, server: &LocalServer) {
+    pub(crate) async fn announce_blocked_datacenter(self, server: LocalServer) {
         let mut announced = None;
         loop {
             sleep(TAG_INTERVAL).await;

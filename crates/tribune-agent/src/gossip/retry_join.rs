@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_core::Backoff;
 use tribune_gossip::{GossipPool, MemberStatus};
@@ -33,22 +32,14 @@ pub(crate) struct PoolJoiner {
 }
 
 impl PoolJoiner {
-    /// Joins, and joins again whenever this node is alone, until `stop`. Returns the reason when it gives up.
-    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), String> {
-        stop.run_until_cancelled(self.keep_joined()).await.map_or(Ok(()), Err)
-    }
-
-    /// Returns only when it gives up, with the reason.
-    async fn keep_joined(&self) -> String {
+    /// Joins, and joins again whenever this node is alone. Returns only when it gives up, with the reason.
+    pub(crate) async fn run(self) -> Result<(), String> {
         self.warn_of_former_cluster().await;
         let mut searched = Instant::now();
         loop {
             let has_names = !self.joining.retry_join.is_empty();
-            if has_names
-                && self.is_alone()
-                && let Err(gave_up) = self.retry_join().await
-            {
-                return gave_up;
+            if has_names && self.is_alone() {
+                self.retry_join().await?;
             }
             sleep(MEMBER_CHECK_INTERVAL).await;
             if (self.has_leader)() || self.is_alone() {

@@ -3,6 +3,7 @@
 
 pub(crate) mod agent_ca_store;
 pub(crate) mod builtin_ca;
+pub(crate) mod check_roots;
 pub(crate) mod root_survey;
 pub(crate) mod rotation;
 pub(crate) mod trusted_roots;

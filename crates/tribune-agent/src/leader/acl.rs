@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_api::acl::{NewTokenIds, anonymous_token, builtin_policies, management_token};
 use tribune_core::acl::{
@@ -15,8 +15,8 @@ use tribune_core::acl::{
 };
 use tribune_core::federation::FederationChange;
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Backoff, Command, CommandOutcome, DatacenterName, Index, State, Timestamp, Topic};
-use tribune_raft::{Error, RaftRole, Replica};
+use tribune_core::{Backoff, Command, CommandOutcome, DatacenterName, Index, State, Timestamp, Topic};
+use tribune_raft::{Error, LeaderDuty, LeaderTerm, Replica};
 use uuid::Uuid;
 
 use super::acl_primary::run_for_each_primary;
@@ -52,25 +52,20 @@ pub(crate) struct AclDuties {
     config: AclDutiesConfig,
 }
 
+impl LeaderDuty for AclDuties {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        let run = |primary| self.run_under(term, primary);
+        Box::pin(run_for_each_primary(&self.replica, &self.config.configured_primary, run))
+    }
+}
+
 impl AclDuties {
     /// Creates the tasks for the server that owns `replica`.
     pub(crate) fn new(replica: Replica, config: AclDutiesConfig) -> Self {
         Self { replica, config }
     }
 
-    /// Runs the tasks whenever this server is the leader, until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let run_as = |role, primary| self.run_as(role, primary);
-        run_for_each_primary(&self.replica, &self.config.configured_primary, stop, run_as).await;
-    }
-
-    async fn run_as(&self, role: RaftRole, primary: DatacenterName) {
-        let configured = &self.config.configured_primary;
-        if primary != *configured {
-            warn!(%primary, %configured, "the primary was changed with `tribune federation primary`, which overrides \
-                                          primary_datacenter: update the configuration");
-        }
-        let RaftRole::Leader { term } = role else { return };
+    async fn run_under(&self, term: &LeaderTerm, primary: DatacenterName) {
         if primary == self.config.own {
             tokio::join!(self.run_rounds(term), self.record_origin(term));
         } else {
@@ -83,7 +78,7 @@ impl AclDuties {
     }
 
     /// Records this cluster as the origin of its ACLs once it has an identity, unless they came from another one.
-    async fn record_origin(&self, term: u64) {
+    async fn record_origin(&self, term: &LeaderTerm) {
         loop {
             let state = self.replica.state();
             let federation = state.federation();
@@ -101,14 +96,14 @@ impl AclDuties {
             };
             let origin = origin.acl_origin(rand::random());
             let command = Command::Federation(Box::new(FederationChange::SetAclOrigin(origin)));
-            if let Err(error) = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+            if let Err(error) = term.propose(command).await {
                 debug!(%error, "failed to record which cluster created the ACL data; retrying");
                 tokio::time::sleep(ROUND_PAUSE).await;
             }
         }
     }
 
-    async fn run_rounds(&self, term: u64) {
+    async fn run_rounds(&self, term: &LeaderTerm) {
         let mut backoff = Backoff::new(ROUND_PAUSE, ROUND_INTERVAL);
         loop {
             let state = self.replica.state();
@@ -146,12 +141,12 @@ impl AclDuties {
     /// Removes the plaintext secrets that a secondary datacenter has from a time as promoted primary. This does not
     /// need the primary to be reachable. A datacenter that was bootstrapped itself may only be misconfigured, so it
     /// waits until it has replicated once.
-    async fn hash_global_secrets(&self, term: u64) {
+    async fn hash_global_secrets(&self, term: &LeaderTerm) {
         loop {
             let is_due = |acl: &AclTable| acl.secrets_hashed().is_none() && acl.bootstrapped() == Index(0);
             if is_due(self.replica.state().acl()) {
                 let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
-                match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+                match term.propose(command).await {
                     Ok(_) => info!("replaced the secrets of global tokens by hashes"),
                     Err(error) => debug!(%error, "failed to hash the secrets of global tokens; retrying"),
                 }
@@ -207,7 +202,7 @@ impl AclDuties {
     }
 
     /// Proposes a change and returns whether it was applied.
-    async fn propose(&self, term: u64, change: AclChange) -> bool {
+    async fn propose(&self, term: &LeaderTerm, change: AclChange) -> bool {
         let description = match &change {
             AclChange::Put { .. } => "created a built-in ACL object",
             AclChange::Bootstrap { .. } => "created the configured initial management token",
@@ -215,7 +210,7 @@ impl AclDuties {
             AclChange::Remove(keys) if matches!(keys[..], [AclKey::BindingRule(_)]) => "deleted a binding rule",
             _ => "deleted expired tokens",
         };
-        match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
+        match term.propose(Command::Acl(Box::new(change))).await {
             Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "ACL maintenance change was rejected"),
             Ok(_) => {
                 info!("{description}");
@@ -260,14 +255,18 @@ pub(crate) async fn remove_bootstrap_reset(data_dir: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use tokio_util::sync::CancellationToken;
     use tribune_auth::CatalogAuthorizer;
     use tribune_core::acl::{DefaultPolicy, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY};
     use tribune_core::federation::{ClusterId, DatacenterIdentity, Promotion};
     use tribune_core::state::AccessScope;
-    use tribune_core::{AuthorizeError, Authorizer, DatacenterName, NodeName};
-    use tribune_raft::{Config, ReplicaStorage, ServerInfo};
+    use tribune_core::{Authority, AuthorizeError, Authorizer, DatacenterName, NodeName};
+    use tribune_raft::{Config, RaftRole, ReplicaStorage, ServerInfo};
 
     use super::*;
+    use crate::leader::spawn_duty;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -283,7 +282,7 @@ mod tests {
     async fn lead(config: AclDutiesConfig) -> (Replica, CancellationToken) {
         let replica = start_leader().await;
         let stop = CancellationToken::new();
-        tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
+        spawn_duty(&replica, Arc::new(AclDuties::new(replica.clone(), config)), &stop);
         (replica, stop)
     }
 
@@ -345,7 +344,7 @@ mod tests {
         stop.cancel();
         let duties = AclDuties::new(replica.clone(), secondary());
         // Covers two rounds.
-        let _ = tokio::time::timeout(ROUND_PAUSE * 3 / 2, duties.hash_global_secrets(replica.cluster().term)).await;
+        let _ = tokio::time::timeout(ROUND_PAUSE * 3 / 2, replica.run_duty(&duties, &CancellationToken::new())).await;
         assert_eq!(replica.state().acl().secrets_hashed(), None);
     }
 
@@ -356,7 +355,7 @@ mod tests {
         let other = TokenSecret::new("other");
         let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
         let authorizer =
-            CatalogAuthorizer::new(std::sync::Arc::new(replica.clone()), scope).expect_first_token(Some(first.clone()));
+            CatalogAuthorizer::new(Arc::new(replica.clone()), scope).expect_first_token(Some(first.clone()));
         assert_eq!(authorizer.authorize(&other).await, Err(AuthorizeError::UnknownToken));
 
         let too_early = authorizer.authorize(&first).await;
@@ -367,7 +366,7 @@ mod tests {
 
         let config = AclDutiesConfig { initial_management: Some(first.clone()), ..primary() };
         let stop = CancellationToken::new();
-        tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
+        spawn_duty(&replica, Arc::new(AclDuties::new(replica.clone(), config)), &stop);
         assert!(authorization.await.is_ok());
         stop.cancel();
     }

@@ -1,11 +1,13 @@
-//! Runs a leader's ACL task again whenever the leadership or the primary datacenter changes.
+//! Follows the choice of the primary datacenter, on which the leader's ACL duties depend.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tracing::warn;
 use tribune_core::{DatacenterName, Topic};
-use tribune_raft::{RaftRole, Replica};
+use tribune_raft::Replica;
+
+use super::SharedReplicationStatus;
 
 /// Maximum length of one wait for a promotion. A change ends the wait at once.
 const PROMOTION_WAIT: Duration = Duration::from_secs(3600);
@@ -13,29 +15,43 @@ const PROMOTION_WAIT: Duration = Duration::from_secs(3600);
 /// Pause after a wait that brought no new primary, in case it returned immediately.
 const PROMOTION_PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs `task` with this server's role and the effective primary until `stop`. Cancels it and starts another when
-/// either changes. A task that finishes is not repeated until then.
+/// Reports the effective primary on every server, whether it leads or not. Never returns.
+pub(crate) async fn follow_primary(
+    replica: Replica,
+    configured: DatacenterName,
+    replication: Option<SharedReplicationStatus>,
+) {
+    let report = |primary: DatacenterName| {
+        if primary != configured {
+            warn!(%primary, %configured, "the primary was changed with `tribune federation primary`, which overrides \
+                                          primary_datacenter: update the configuration");
+        }
+        if let Some(status) = &replication {
+            status.set_source(&primary);
+        }
+        std::future::ready(())
+    };
+    run_for_each_primary(&replica, &configured, report).await;
+}
+
+/// Runs `task` with the effective primary. Cancels it and starts another when that changes. A task that finishes is
+/// not repeated until then. Never returns.
 pub(super) async fn run_for_each_primary<F: Future<Output = ()>>(
     replica: &Replica,
     configured: &DatacenterName,
-    stop: CancellationToken,
-    task: impl Fn(RaftRole, DatacenterName) -> F,
+    task: impl Fn(DatacenterName) -> F,
 ) {
-    let mut leadership = replica.watch_leadership();
-    let mut role = leadership.next_role().await;
-    while let Some(current) = role {
+    loop {
         let primary = replica.state().federation().primary(configured).clone();
         let running = async {
-            task(current, primary.clone()).await;
+            task(primary.clone()).await;
             std::future::pending::<()>().await;
         };
-        role = tokio::select! {
+        tokio::select! {
             biased;
-            () = stop.cancelled() => None,
-            next = leadership.next_role() => next,
-            () = wait_for_other_primary(replica, configured, &primary) => role,
-            () = running => role,
-        };
+            () = wait_for_other_primary(replica, configured, &primary) => {}
+            () = running => {}
+        }
     }
 }
 

@@ -19,14 +19,13 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use tribune_core::acl::{AclBatch, AclChange, AclReplicationStatus, TokenSecret};
+use tribune_core::acl::{AclBatch, AclChange, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::{AclCopier, AclStamp, AclTable, InvalidAclDelta};
 use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State, Topic};
 use tribune_federation::{AclCopyRequest, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
-use tribune_raft::{RaftRole, Replica};
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 use tribune_rpc::CallRequest as _;
 
 use super::acl_primary::run_for_each_primary;
@@ -88,26 +87,26 @@ struct ReplicationRun<'a> {
     replicator: &'a AclReplicator,
     replica: &'a Replica,
     primary: DatacenterName,
-    term: u64,
+    term: &'a LeaderTerm,
+}
+
+impl LeaderDuty for AclReplicator {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        let replicate = |primary| self.replicate(term, primary);
+        Box::pin(run_for_each_primary(&self.replica, &self.configured_primary, replicate))
+    }
+
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.status.update(|status| status.is_running = false) })
+    }
 }
 
 impl AclReplicator {
-    /// Replicates whenever this server is the leader and another datacenter is the primary, until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let replicate = |role, primary| self.replicate(role, primary);
-        run_for_each_primary(&self.replica, &self.configured_primary, stop, replicate).await;
-        self.status.update(|status| status.is_running = false);
-    }
-
-    async fn replicate(&self, role: RaftRole, primary: DatacenterName) {
+    async fn replicate(&self, term: &LeaderTerm, primary: DatacenterName) {
         let is_secondary = primary != self.own;
-        self.status.update(|status| {
-            if status.source != primary {
-                *status = AclReplicationStatus::new(primary.clone());
-            }
-            status.is_running = is_secondary && role != RaftRole::Other;
-        });
-        if is_secondary && let RaftRole::Leader { term } = role {
+        self.status.set_source(&primary);
+        self.status.update(|status| status.is_running = is_secondary);
+        if is_secondary {
             let run = ReplicationRun { replicator: self, replica: &self.replica, primary, term };
             match &self.consul {
                 Some(source) => Box::pin(run.follow_either_product(source)).await,
@@ -270,7 +269,7 @@ impl ReplicationRun<'_> {
         if *self.replica.state().federation().primary(&self.replicator.configured_primary) != self.primary {
             bail!("{} is no longer the primary datacenter", self.primary);
         }
-        Ok(self.replica.propose_as_leader(self.term, &Authority::unrestricted(), command).await?)
+        Ok(self.term.propose(command).await?)
     }
 
     async fn write_batch(&self, batch: AclBatch) -> anyhow::Result<()> {

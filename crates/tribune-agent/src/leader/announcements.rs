@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_raft::Replica;
 
@@ -16,10 +15,11 @@ const ELECTION_TOLERATED: Duration = Duration::from_secs(5);
 /// Interval between repeated warnings.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Logs leader changes until `stop`.
-pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) {
+/// Logs leader changes. Never returns.
+pub(crate) async fn announce_leaders(replica: Replica) {
     let mut changes = LeaderChanges::new(Instant::now());
-    while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
         let leader = replica.cluster().leader.map(|leader| leader.name.to_string());
         match changes.observe(leader, Instant::now()) {
             Some(Announcement::Elected(payload)) => info!(payload, "New leader elected"),

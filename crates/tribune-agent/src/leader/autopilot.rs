@@ -12,9 +12,9 @@ use tribune_core::autopilot::{
     Config, RemovalReason,
 };
 use tribune_core::membership::Liveness;
-use tribune_core::{Authority, Command, Timestamp};
+use tribune_core::{Command, Timestamp};
 use tribune_gossip::{GossipMember as Gossiped, MemberStatus};
-use tribune_raft::{ClusterAdmin, ClusterAdminError, Replica, ReplicationProgress, ServerInfo};
+use tribune_raft::{ClusterAdmin, ClusterAdminError, LeaderTerm, Replica, ReplicationProgress, ServerInfo};
 
 use super::certified_servers::CertifiedServers;
 use super::mass_failure_guard::MassFailureGuard;
@@ -43,7 +43,7 @@ pub(crate) struct AutopilotLoop {
 
 impl AutopilotLoop {
     /// Runs rounds as the leader of `term` until it is dropped.
-    pub(crate) async fn run(&self, term: u64) {
+    pub(crate) async fn run(&self, term: &LeaderTerm) {
         let mut autopilot = Autopilot::default();
         self.write_initial_config(term).await;
         loop {
@@ -56,12 +56,12 @@ impl AutopilotLoop {
     }
 
     /// Writes this server's configuration to the log if none is stored yet. It then applies to all servers.
-    async fn write_initial_config(&self, term: u64) {
+    async fn write_initial_config(&self, term: &LeaderTerm) {
         if self.replica.state().autopilot().is_some() {
             return;
         }
         let command = Command::SetAutopilot { config: self.initial_config.clone(), expected: None };
-        if let Err(error) = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+        if let Err(error) = term.propose(command).await {
             warn!(%error, "failed to write the autopilot configuration; using the local configuration until one is set");
         }
     }

@@ -6,27 +6,27 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{info, warn};
 use tribune_core::config_entry::{ConfigChange, ConfigEntry, ConfigRefusal};
-use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
-use tribune_raft::Replica;
+use tribune_core::{Command, CommandOutcome, CommandRefusal, Index};
+use tribune_raft::LeaderTerm;
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates each entry that does not exist. Retries until all are decided, so cancel it when `term` ends.
-pub(super) async fn create_missing_entries(replica: &Replica, term: u64, entries: &[ConfigEntry]) {
+pub(super) async fn create_missing_entries(term: &LeaderTerm, entries: &[ConfigEntry]) {
     for entry in entries {
-        create_if_missing(replica, term, entry).await;
+        create_if_missing(term, entry).await;
     }
 }
 
-async fn create_if_missing(replica: &Replica, term: u64, entry: &ConfigEntry) {
+async fn create_if_missing(term: &LeaderTerm, entry: &ConfigEntry) {
     let kind = entry.kind().as_str();
     let name = entry.name.as_str();
     let mut has_warned = false;
     loop {
         // The expected index makes it safe to repeat a write whose outcome is unknown.
         let change = ConfigChange::Put { entry: entry.clone(), expected: Some(Index(0)) };
-        match replica.propose_as_leader(term, &Authority::Unrestricted, Command::Config(Box::new(change))).await {
+        match term.propose(Command::Config(Box::new(change))).await {
             Ok(CommandOutcome::Refused(CommandRefusal::Config(ConfigRefusal::Modified))) => {}
             Ok(CommandOutcome::Refused(refusal)) => {
                 let error = tribune_api::ApiError::from(refusal);

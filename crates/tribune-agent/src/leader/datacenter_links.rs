@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 use tracing::{info, warn};
 use tribune_api::federation::primary_disagreement;
 use tribune_core::federation::{FederationStatus, LinkState};
-use tribune_core::{Authority, Command, DatacenterName};
+use tribune_core::{Command, DatacenterName};
 use tribune_federation::Links;
-use tribune_raft::Replica;
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 
 /// Interval between looks at the links.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -18,15 +19,36 @@ const PARTITION_MIN: Duration = Duration::from_secs(10);
 /// Number of rounds for which a disagreement must last. A promotion causes a brief one.
 const DISAGREEMENT_ROUNDS: u32 = 3;
 
-/// Monitors the links. Only the leader writes the history. Never returns.
-pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
+/// The leader's duty to record the partitions between datacenters.
+pub(crate) struct LinkHistory {
+    pub(crate) replica: Replica,
+    pub(crate) links: Links,
+}
+
+impl LeaderDuty for LinkHistory {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            loop {
+                sleep(INTERVAL).await;
+                for (datacenter, is_cut) in link_changes(&self.replica, &self.links, &self.links.status()) {
+                    if let Err(error) = term.propose(Command::SetDatacenterLink { datacenter, is_cut }).await {
+                        warn!(%error, "failed to record datacenter link change");
+                        break;
+                    }
+                }
+            }
+        })
+    }
+}
+
+/// Logs each lasting disagreement about the primary, and its end. Never returns.
+pub(crate) async fn log_primary_disagreements(links: Links) {
     let mut disagreement = None;
     let mut rounds = 0_u32;
     let mut logged = None;
     loop {
         sleep(INTERVAL).await;
-        let status = links.status();
-        let current = primary_disagreement(&status);
+        let current = primary_disagreement(&links.status());
         rounds = if current == disagreement { rounds.saturating_add(1) } else { 1 };
         disagreement = current;
         if rounds == DISAGREEMENT_ROUNDS && logged != disagreement {
@@ -35,16 +57,6 @@ pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
                 None => info!("the reachable datacenters agree about the primary"),
             }
             logged.clone_from(&disagreement);
-        }
-
-        if replica.cluster().is_leader {
-            for (datacenter, is_cut) in link_changes(replica, links, &status) {
-                let command = Command::SetDatacenterLink { datacenter, is_cut };
-                if let Err(error) = replica.propose(&Authority::Unrestricted, command).await {
-                    warn!(%error, "failed to record datacenter link change");
-                    break;
-                }
-            }
         }
     }
 }

@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use tribune_core::ephemeral::{FAILOVER_GRACE, removal_commands};
 use tribune_core::{Authority, Command, CommandOutcome};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_raft::Replica;
+use tribune_raft::{LeaderTerm, Replica};
 
 /// Interval between rounds that find nothing to remove.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,12 +18,12 @@ const REMOVALS_MAX: usize = 256;
 
 /// Runs for as long as this server leads. Applications get the whole grace period in this term, because without a
 /// leader their new registrations could not reach the log.
-pub(super) async fn remove_from_failed_nodes(replica: &Replica, pool: &GossipPool, term: u64) {
+pub(super) async fn remove_from_failed_nodes(replica: &Replica, pool: &GossipPool, term: &LeaderTerm) {
     let authority = Authority::unrestricted();
     sleep(FAILOVER_GRACE).await;
     loop {
         let commands = due_removals(replica, pool, &authority);
-        let outcomes = join_all(commands.into_iter().map(|it| replica.propose_as_leader(term, &authority, it))).await;
+        let outcomes = join_all(commands.into_iter().map(|it| term.propose(it))).await;
         let removed = outcomes.iter().flatten().filter(|it| !matches!(it, CommandOutcome::Refused(_))).count();
         if removed > 0 {
             info!(count = removed, "removed ephemeral instances of failed agents");

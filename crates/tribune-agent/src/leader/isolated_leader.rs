@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
 use tribune_core::membership::Liveness;
 use tribune_core::{CallError, DatacenterName, NodeName};
 use tribune_gossip::{Config as GossipConfig, GossipTransport};
@@ -72,6 +73,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
             reconnect_timeout: tribune_gossip::RECONNECT_TIMEOUT,
             has_access_control: false,
             bootstrap_entries: Vec::new(),
+            inherited: Arc::default(),
         },
         running,
     )
@@ -91,7 +93,7 @@ async fn agent_stays(servers: u16) -> bool {
         let replica = Replica::start(config).await.unwrap();
         fabric.connect_server(&info.id, &replica);
         let (leader_loop, running) = start_leader_loop(&replica, info).await;
-        tasks.push(tokio::spawn(leader_loop.run(stop.clone())));
+        tasks.push(spawn_duty(&replica, Arc::new(leader_loop), &stop));
         pools.push(running);
         replicas.push(replica);
     }

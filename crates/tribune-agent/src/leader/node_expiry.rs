@@ -11,7 +11,7 @@ use tribune_api::GoDuration;
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_core::node_lease::{NodeLeaseTimer, NodeLeaseTimers};
 use tribune_core::{Authority, CommandOutcome, FoldedName, Index, ReadConsistency, Topic};
-use tribune_raft::Replica;
+use tribune_raft::{LeaderTerm, Replica};
 
 /// Interval between checks for expired leases.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ impl NodeLeases {
     }
 
     /// Expires leases as the leader of `term`. Never returns.
-    pub(super) async fn run(&self, term: u64) {
+    pub(super) async fn run(&self, term: &LeaderTerm) {
         *self.timers.lock() = Default::default();
         let mut confirmed = Instant::now();
         loop {
@@ -85,9 +85,9 @@ impl NodeLeases {
         work(timers, now)
     }
 
-    async fn remove_node(&self, term: u64, lease: &NodeLeaseTimer) {
+    async fn remove_node(&self, term: &LeaderTerm, lease: &NodeLeaseTimer) {
         let node = lease.node.as_str();
-        match self.replica.propose_as_leader(term, &Authority::Unrestricted, lease.expiry_command()).await {
+        match term.propose(lease.expiry_command()).await {
             // The node has changed since, which restarts its lease.
             Ok(CommandOutcome::Refused(_)) => {}
             Ok(_) => {

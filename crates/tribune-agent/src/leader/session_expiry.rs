@@ -21,18 +21,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::future::join;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_core::lease::{ExpiredLeases, LeaseTimers, SessionRenewal};
-use tribune_core::{
-    Authority, Command, CommandOutcome, Index, ReadConsistency, SessionChange, SessionId, State, Topic,
-};
+use tribune_core::{Command, CommandOutcome, Index, ReadConsistency, SessionChange, SessionId, State, Topic};
 use tribune_raft::faults::Fault;
-use tribune_raft::{LeaderService, RaftRole, Replica};
+use tribune_raft::{LeaderDuty, LeaderService, LeaderTerm, Replica};
 
 use super::node_expiry::NodeLeases;
 
@@ -59,7 +55,6 @@ const EXPIRED_MAX: usize = 512;
 /// The datacenter's leases, tracked while this server is the leader.
 pub(crate) struct SessionLeases {
     replica: Replica,
-    authority: Authority,
     /// Origin of the monotonic clock that times the leases.
     clock_start: Instant,
     /// `None` while this server does not track the leases. The lock is held only for a few lookups.
@@ -73,39 +68,18 @@ pub(crate) struct SessionLeases {
 impl SessionLeases {
     /// Registers with `replica` as the service that handles renewals while this server is the leader.
     pub(crate) fn new(replica: Replica) -> Arc<Self> {
-        let authority = Authority::unrestricted();
         let clock_start = Instant::now();
         let leases = Mutex::new(None);
         let leases_started = Notify::new();
         let nodes = NodeLeases::new(replica.clone());
-        let sessions = Arc::new(Self { replica, authority, clock_start, leases, leases_started, nodes });
+        let sessions = Arc::new(Self { replica, clock_start, leases, leases_started, nodes });
         sessions.replica.set_leader_service(sessions.clone());
         sessions
     }
 
-    /// Tracks the leases whenever this server is the leader, until `stop`.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            let duty = async {
-                match current {
-                    RaftRole::Leader { term } => drop(join(self.measure_leases(term), self.nodes.run(term)).await),
-                    RaftRole::Other => std::future::pending().await,
-                }
-            };
-            role = tokio::select! {
-                () = stop.cancelled() => None,
-                next = leadership.next_role() => next,
-                () = duty => role,
-            };
-            self.drop_leases();
-        }
-    }
-
     /// Tracks the leases as the leader of `term`.
-    async fn measure_leases(&self, term: u64) {
-        while !self.propose_change(term, SessionChange::KeepLeases { term }).await {
+    async fn measure_leases(&self, term: &LeaderTerm) {
+        while !self.propose_change(term, SessionChange::KeepLeases { term: term.number() }).await {
             sleep(RETRY_PAUSE).await;
         }
         self.leases.lock().get_or_insert_default();
@@ -154,14 +128,14 @@ impl SessionLeases {
     }
 
     /// Proposes the expirations.
-    async fn end_expired(&self, term: u64, expired: ExpiredLeases) {
+    async fn end_expired(&self, term: &LeaderTerm, expired: ExpiredLeases) {
         let ExpiredLeases { sessions, lock_delays: delays } = expired;
         if !sessions.is_empty() {
             let count = sessions.len();
             let started = Instant::now();
             debug!(sessions = count, "session TTLs expired");
 
-            self.propose_change(term, SessionChange::Expire { term, sessions }).await;
+            self.propose_change(term, SessionChange::Expire { term: term.number(), sessions }).await;
             metrics::histogram!("session_ttl.invalidate").record_many(started.elapsed().as_secs_f64() * 1e3, count);
         }
         if !delays.is_empty() {
@@ -170,9 +144,9 @@ impl SessionLeases {
     }
 
     /// Proposes a change; returns whether it was accepted.
-    async fn propose_change(&self, term: u64, change: SessionChange) -> bool {
+    async fn propose_change(&self, term: &LeaderTerm, change: SessionChange) -> bool {
         let command = Command::Session(Box::new(change));
-        match self.replica.propose_as_leader(term, &self.authority, command).await {
+        match term.propose(command).await {
             Ok(CommandOutcome::Refused(refusal)) => {
                 warn!(?refusal, "session lease change was rejected");
                 false
@@ -234,6 +208,18 @@ impl SessionLeases {
     }
 }
 
+impl LeaderDuty for SessionLeases {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            tokio::join!(self.measure_leases(term), self.nodes.run(term));
+        })
+    }
+
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.drop_leases() })
+    }
+}
+
 impl LeaderService for SessionLeases {
     fn handle(&self, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
         Box::pin(async move {
@@ -258,10 +244,12 @@ mod fail_over;
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::{KvChange, KvKey, KvPut, KvPutMode, Node, NodeName, Registration, Session};
+    use tokio_util::sync::CancellationToken;
+    use tribune_core::{Authority, KvChange, KvKey, KvPut, KvPutMode, Node, NodeName, Registration, Session};
     use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 
     use super::*;
+    use crate::leader::spawn_duty;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
     const TTL: Duration = Duration::from_secs(2);
@@ -331,7 +319,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn session_expires_once_renewals_stop() {
         let datacenter = TestDatacenter::start().await;
-        let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
+        let task = spawn_duty(&datacenter.replica, datacenter.sessions.clone(), &datacenter.stop);
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         eventually("the leader keeps the leases", async || datacenter.renew(&id).await.is_ok()).await;
 
@@ -357,7 +345,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn lock_delay_expires() {
         let datacenter = TestDatacenter::start().await;
-        let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
+        let task = spawn_duty(&datacenter.replica, datacenter.sessions.clone(), &datacenter.stop);
         let delay = Duration::from_millis(300);
         let one = datacenter.create(1, None, delay).await;
         let two = datacenter.create(2, None, delay).await;
@@ -386,7 +374,7 @@ mod tests {
         let task = tokio::spawn(async move {
             // Let the renewal arrive first, which is the case under test.
             sleep(Duration::from_millis(100)).await;
-            sessions.run(stop).await;
+            sessions.replica.run_duty(&*sessions, &stop).await;
         });
         let response = datacenter.renew(&id).await.unwrap();
         assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Renewed));

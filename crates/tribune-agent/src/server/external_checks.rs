@@ -1,11 +1,13 @@
 //! What each server keeps for external checks, and the call with which the leader asks the others for a second opinion.
-//! `node/external_checks.rs` runs the leader's rounds.
+
+pub(crate) mod rounds;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::check::{ExternalCheckRules, ExternalMonitor, ExternalProbe, SecondOpinion, SecondOpinionRequest};
@@ -37,20 +39,29 @@ pub(crate) struct SecondOpinionSources {
     servers: Vec<Option<NodeEndpoint>>,
 }
 
-impl ConfiguredExternalChecks {
-    pub(crate) fn new(settings: &ExternalCheckSettings, credentials: ProbeCredentials) -> Arc<Self> {
-        Arc::new(Self {
-            rules: settings.rules,
-            prober: ExternalProber::new(settings.networks.clone(), credentials),
-            monitor: Mutex::new(ExternalMonitor::new(settings.rules)),
-        })
+/// Keeps `configured` equal to the settings, on every server, because a follower gives second opinions.
+pub(crate) async fn follow_external_check_settings(
+    mut settings: watch::Receiver<ExternalCheckSettings>,
+    credentials: ProbeCredentials,
+    configured: watch::Sender<Option<Arc<ConfiguredExternalChecks>>>,
+) {
+    loop {
+        let current = settings.borrow_and_update().clone();
+        configured.send_replace(Some(Arc::new(ConfiguredExternalChecks {
+            rules: current.rules,
+            prober: ExternalProber::new(current.networks, credentials.clone()),
+            monitor: Mutex::new(ExternalMonitor::new(current.rules)),
+        })));
+        if settings.changed().await.is_err() {
+            return;
+        }
     }
 }
 
 impl ServerAgent {
     /// Probes a check for the leader, within this server's own networks and limits.
     pub(super) async fn give_second_opinion(&self, request: &SecondOpinionRequest) -> SecondOpinion {
-        let Some(checks) = self.external_checks.load_full() else { return SecondOpinion::Absent };
+        let Some(checks) = self.external_checks.borrow().clone() else { return SecondOpinion::Absent };
         let probe = match request.probe(&self.replica.state(), checks.rules) {
             Ok(probe) => probe,
             Err(opinion) => return opinion,

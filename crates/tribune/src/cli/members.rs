@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use regex::Regex;
-use tribune_agent::node::{ALONE_TAG, REFUSED_TAG};
+use tribune_agent::membership::{ALONE_TAG, REFUSED_TAG};
 use tribune_client::agent::{self, MemberBody};
 use tribune_gossip::MemberStatus;
 

@@ -13,5 +13,6 @@ mod listings;
 mod p521;
 mod saved_files;
 mod secured_dns;
+mod service_list;
 mod tls;
 mod watches;

@@ -65,7 +65,7 @@ impl ClusterAdmin {
 
     /// Like [`Self::restore_state`], for a restore that this server decided as the leader of `term`. It takes effect in
     /// that term or never.
-    pub async fn restore_state_as_leader(
+    pub(crate) async fn restore_state_as_leader(
         &self,
         term: u64,
         records: Vec<SnapshotRecord>,

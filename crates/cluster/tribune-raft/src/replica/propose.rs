@@ -83,25 +83,15 @@ impl Replica {
         self.propose_in_term(None, author.map(Arc::new), authority, command).await
     }
 
-    /// Proposes a change that this server decided as the leader of `term`. It enters the log in that term or never, and
-    /// is not forwarded, because the next leader may decide differently.
-    pub async fn propose_as_leader(
-        &self,
-        term: u64,
-        authority: &Authority,
-        command: Command,
-    ) -> Result<CommandOutcome, Error> {
-        self.propose_in_term(Some(term), None, authority, command).await
-    }
-
     /// Lets `editor` replace each command before it enters this server's log, wherever it was proposed, except those of
-    /// [`Replica::propose_as_leader`]. The replacement is not authorized again. Only the first call takes effect.
+    /// a [`crate::LeaderTerm`]. The replacement is not authorized again. Only the first call takes effect.
     pub fn set_command_editor(&self, editor: impl Fn(&State, &Command) -> Option<Command> + Send + Sync + 'static) {
         self.0.command_editor.get_or_init(|| Box::new(editor));
     }
 
-    /// Boxed so that the future is compiled in this crate.
-    fn propose_in_term<'a>(
+    /// With a `term`, the command enters the log in that term or never. Boxed so that the future is compiled in this
+    /// crate.
+    pub(crate) fn propose_in_term<'a>(
         &'a self,
         term: Option<u64>,
         author: ProposalAuthor,

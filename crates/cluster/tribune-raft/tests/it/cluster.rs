@@ -396,28 +396,6 @@ async fn leader_transfers_leadership_on_shutdown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn propose_as_leader_rejects_stale_term() {
-    let cluster = Cluster::bootstrap(3).await;
-    let old = cluster.leader().await;
-    let new = cluster.follower().await;
-    let term = cluster.get(old).cluster().term;
-    cluster.get(old).admin().transfer_leader(Some(&id(new))).await.unwrap();
-    until("another leads", || cluster.get(new).cluster().is_leader).await;
-
-    let authority = Authority::unrestricted();
-    for server in [old, new] {
-        let late = cluster.get(server).propose_as_leader(term, &authority, register(1, "web")).await;
-        assert_eq!(late, Err(Error::Deposed(term)));
-    }
-
-    let now = cluster.get(new).cluster().term;
-    let decided = cluster.get(new).propose_as_leader(now, &authority, register(2, "web")).await;
-    assert_eq!(decided, Ok(CommandOutcome::Applied));
-    assert!(!holds(cluster.get(new), 1) && holds(cluster.get(new), 2));
-    cluster.end().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn full_restart_keeps_acknowledged_writes() {
     let mut cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
         snapshot_threshold: 50,

@@ -11,6 +11,7 @@ mod elections;
 mod faults;
 mod features;
 mod history;
+mod leader_duties;
 mod leases;
 mod lost_log;
 mod members;

@@ -10,6 +10,7 @@ use tracing::info;
 use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding, TakeoverRisk};
 use tribune_core::State;
 use tribune_core::takeover::{ActiveRegistry, MARKER_QUERY, TakeoverState};
+use tribune_raft::LeaderTerm;
 
 use super::findings;
 use super::{CoordinatorConfig, JobRequest, TakeoverCoordinator, require_possible};
@@ -36,7 +37,7 @@ pub(super) type AgentReports = BTreeMap<String, Arc<AgentReport>>;
 pub(super) struct TakeoverAttempt<'a> {
     pub(super) coordinator: &'a TakeoverCoordinator,
     pub(super) config: &'a CoordinatorConfig,
-    pub(super) term: u64,
+    pub(super) term: &'a LeaderTerm,
     pub(super) request: JobRequest,
 }
 
@@ -44,7 +45,7 @@ impl<'a> TakeoverAttempt<'a> {
     pub(super) fn new(
         coordinator: &'a TakeoverCoordinator,
         config: &'a CoordinatorConfig,
-        term: u64,
+        term: &'a LeaderTerm,
         request: JobRequest,
     ) -> Self {
         Self { coordinator, config, term, request }

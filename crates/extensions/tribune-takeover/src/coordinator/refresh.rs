@@ -16,6 +16,7 @@ use tribune_api::takeover::{CONSUL_IN_USE_TAG, LOST_WRITES_TAG, REFRESH_FAILING_
 use tribune_core::acl::{AclObject, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
+use tribune_raft::LeaderTerm;
 use tribune_snapshot::consul::{ConsulRefresh, RefreshAction, RefreshRequest, RefreshSubject};
 
 use super::attempt::{KEY_INDEX_TARGET, compute};
@@ -59,7 +60,7 @@ pub(super) struct RefreshHealth {
 pub(super) struct ConsulRefresher<'a> {
     coordinator: &'a TakeoverCoordinator,
     config: &'a CoordinatorConfig,
-    term: u64,
+    term: &'a LeaderTerm,
     /// Whether another site has been seen. One that is unreachable for a while still needs the data afterward.
     is_needed: bool,
     next_round: Instant,
@@ -85,7 +86,11 @@ struct SentState {
 }
 
 impl<'a> ConsulRefresher<'a> {
-    pub(super) fn new(coordinator: &'a TakeoverCoordinator, config: &'a CoordinatorConfig, term: u64) -> Self {
+    pub(super) fn new(
+        coordinator: &'a TakeoverCoordinator,
+        config: &'a CoordinatorConfig,
+        term: &'a LeaderTerm,
+    ) -> Self {
         Self {
             coordinator,
             config,

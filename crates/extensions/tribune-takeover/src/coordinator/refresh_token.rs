@@ -7,7 +7,8 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tribune_api::takeover::FindingSeverity::Note;
 use tribune_core::acl::{AclChange, AclId, AclKey, GLOBAL_MANAGEMENT, TokenSecret};
-use tribune_core::{Authority, Command, State};
+use tribune_core::{Command, State};
+use tribune_raft::LeaderTerm;
 
 use super::TakeoverCoordinator;
 use super::attempt::TakeoverAttempt;
@@ -40,12 +41,10 @@ pub(super) async fn has_other_sites(consul: &ConsulApi, token: &TokenSecret) -> 
 
 impl TakeoverCoordinator {
     /// Deletes a token in Tribune.
-    pub(super) async fn remove_token(&self, term: u64, accessor: &str) -> Result<(), String> {
+    pub(super) async fn remove_token(&self, term: &LeaderTerm, accessor: &str) -> Result<(), String> {
         let keys = AclId::new(accessor).into_iter().map(AclKey::Token).collect();
         let command = Command::Acl(Box::new(AclChange::Remove(keys)));
-        let everything = Authority::unrestricted();
-        let outcome = self.replica.propose_as_leader(term, &everything, command).await;
-        outcome.map(drop).map_err(|error| error.to_string())
+        term.propose(command).await.map(drop).map_err(|error| error.to_string())
     }
 }
 

@@ -152,12 +152,7 @@ impl TakeoverAttempt<'_> {
         if *state.federation().primary(&self.config.primary) != self.config.datacenter {
             hash_global_secrets(&mut records);
         }
-        self.coordinator
-            .replica
-            .admin()
-            .restore_state_as_leader(self.term, records)
-            .await
-            .map_err(|error| error.to_string())
+        self.term.restore_state(records).await.map_err(|error| error.to_string())
     }
 
     async fn wait_until_ready(&self) -> Result<(), String> {

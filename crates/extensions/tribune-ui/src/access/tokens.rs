@@ -12,15 +12,17 @@ use tribune_api::QueryParameters;
 use tribune_api::acl::{ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
 
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{actions_with_deletion, description_field, grants, read, read_object, require_unchanged, respond, wants_form};
+use super::{
+    actions_with_deletion, description_field, grants, read, read_object, require_unchanged, respond, wants_form,
+};
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, cancel_button, Pages, copyable, filter_field, panel};
+use crate::components::{Condition, Pages, cancel_button, copyable, filter_field, panel};
 use crate::duration_text::{duration_text, elapsed};
-use crate::{editor, history};
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
 use crate::session::FORM_FIELD;
 use crate::submitted_form::SubmittedForm;
+use crate::{editor, history};
 
 /// The lifetimes on offer for a new token.
 const LIFETIMES: [(&str, &str); 5] =

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use axum::extract::Request;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use http::StatusCode;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,7 +23,7 @@ use tribune_api::ca::OutdatedPeer;
 use tribune_core::{Backoff, Index, State};
 use tribune_gossip::MemberStatus;
 use tribune_net::{AgentCa, CaHistory, CaVersion, KeyHolders, NodeEndpoint, TlsCredentials};
-use tribune_raft::Replica;
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
 use tribune_rpc::NodeCall;
 
 use super::builtin_ca::BuiltinCa;
@@ -62,10 +62,11 @@ const RENEWAL_WAIT: Duration = Duration::from_secs(40);
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// One server's part in the rotations of its CA.
-pub(crate) struct CaRotation<'a> {
-    pub(crate) server: &'a LocalServer,
-    pub(crate) builtin: &'a Arc<BuiltinCa>,
-    pub(crate) security: &'a NodeSecurity,
+#[derive(Clone)]
+pub(crate) struct CaRotation {
+    pub(crate) server: LocalServer,
+    pub(crate) builtin: Arc<BuiltinCa>,
+    pub(crate) security: NodeSecurity,
 }
 
 /// The response of another server.
@@ -75,16 +76,16 @@ struct ServerCaReport {
     report: CaReport,
 }
 
-impl CaRotation<'_> {
-    /// Copies later CAs, and completes rotations while this server leads. Never returns.
-    pub(crate) async fn run(&self) {
-        tokio::join!(
-            Box::pin(self.follow_servers()),
-            Box::pin(self.follow_expulsions()),
-            Box::pin(self.complete_rotations())
-        );
+impl LeaderDuty for CaRotation {
+    /// The term is not needed, because a rotation writes only to the CA files and the Raft configuration.
+    fn lead<'a>(&'a self, _: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            tokio::join!(Box::pin(self.follow_expulsions()), Box::pin(self.complete_rotations()));
+        })
     }
+}
 
+impl CaRotation {
     /// Starts a rotation, even during another one, whose key a server that was expelled since may have.
     pub(crate) async fn start(&self) -> anyhow::Result<()> {
         let reports = self.ask_raft_servers().await;
@@ -133,7 +134,8 @@ impl CaRotation<'_> {
         outdated
     }
 
-    async fn follow_servers(&self) {
+    /// Copies the later CAs of other servers. Never returns.
+    pub(crate) async fn follow_servers(&self) {
         let roots = &self.security.roots;
         let mut announced = CaVersion::default();
         let mut backoff = COMPARISON_BACKOFF;
@@ -174,9 +176,7 @@ impl CaRotation<'_> {
     async fn follow_expulsions(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if self.server.replica.cluster().is_leader
-                && let Err(error) = self.lock_out_expelled().await
-            {
+            if let Err(error) = self.lock_out_expelled().await {
                 warn!(why = format!("{error:#}"), "failed to lock out an expelled server; retrying");
                 sleep(RETRY_PAUSE).await;
             }
@@ -203,7 +203,6 @@ impl CaRotation<'_> {
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.security.roots.version().is_rotating()
-                && self.server.replica.cluster().is_leader
                 && let Err(error) = self.retire_old_roots().await
             {
                 warn!(why = format!("{error:#}"), "failed to retire the old root of the datacenter's CA; retrying");
@@ -261,7 +260,7 @@ impl CaRotation<'_> {
     }
 
     async fn store(&self, ca: AgentCa) -> anyhow::Result<bool> {
-        let builtin = Arc::clone(self.builtin);
+        let builtin = Arc::clone(&self.builtin);
         spawn_blocking(move || builtin.adopt(ca)).await?
     }
 

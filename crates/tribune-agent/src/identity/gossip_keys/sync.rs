@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -20,7 +21,7 @@ use tribune_gossip::{Keyring, MemberStatus};
 use tribune_rpc::NodeCall;
 
 use super::rotation::{GossipKeyRotation, GossipKeysRequest, GossipKeysResponse};
-use crate::config::settings::Settings;
+use crate::config::settings::JoinSettings;
 use crate::host_port::resolve_configured;
 use crate::identity::credential_client::CredentialClient;
 
@@ -41,20 +42,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOIN_WAIT: Duration = Duration::from_millis(500);
 
 /// One host's copy of the leader's keyring.
-pub(crate) struct KeyringSync<'a> {
+pub(crate) struct KeyringSync {
     pub(crate) client: CredentialClient,
-    pub(crate) settings: &'a Settings,
+    pub(crate) joining: JoinSettings,
+    /// The port of the entries in `retry_join` that have none.
+    pub(crate) default_port: u16,
     /// `None` on a client host.
-    pub(crate) rotation: Option<&'a GossipKeyRotation>,
-    pub(crate) leave_requested: &'a CancellationToken,
+    pub(crate) rotation: Option<Arc<GossipKeyRotation>>,
+    pub(crate) leave_requested: CancellationToken,
 }
 
-impl KeyringSync<'_> {
+impl KeyringSync {
     /// Follows the leader's keyring, and rotates it as the leader. Never returns.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         self.client.pool.manage_keyring();
-        let rotating = OptionFuture::from(self.rotation.map(GossipKeyRotation::run));
+        let rotating = OptionFuture::from(self.rotation.as_deref().map(GossipKeyRotation::run));
         tokio::join!(rotating, self.follow_keyring(), Box::pin(self.look_for_rebuild()));
+    }
+
+    /// Fetches the keys from the hosts at `addresses`, which an operator has failed to join with the present ones.
+    pub(crate) async fn fetch_keyring_from(&self, addresses: &[SocketAddr]) -> anyhow::Result<()> {
+        self.client.known.guess(addresses);
+        // The servers that this host knows may be lost ones that have returned, and would respond too.
+        Box::pin(self.fetch_keyring(self.client.known.guesses())).await
     }
 
     /// Asks the servers that only `retry_join` names. The datacenter may have been rebuilt there while this host was off,
@@ -89,7 +99,7 @@ impl KeyringSync<'_> {
                     failures = failures.saturating_add(1);
                     report_failure(&error, failures);
                     // An entry may call a cloud provider, which must not happen more often than for gossip.
-                    if searched.is_none_or(|at| at.elapsed() >= self.settings.cluster.lan.retry_interval) {
+                    if searched.is_none_or(|at| at.elapsed() >= self.joining.retry_interval) {
                         self.search_servers().await;
                         searched = Some(Instant::now());
                     }
@@ -130,8 +140,8 @@ impl KeyringSync<'_> {
 
     /// Adds the addresses to which `retry_join` leads now. The servers may have moved.
     async fn search_servers(&self) {
-        let entries = &self.settings.cluster.lan.retry_join;
-        let lookups = entries.iter().map(|entry| resolve_configured(entry, self.settings.network.lan.port()));
+        let entries = &self.joining.retry_join;
+        let lookups = entries.iter().map(|entry| resolve_configured(entry, self.default_port));
         // The task that joins gossip reports the entries that do not resolve.
         let found: Vec<SocketAddr> = join_all(lookups).await.into_iter().flatten().flatten().collect();
         debug!(?found, "searching for the servers at the addresses in retry_join");
@@ -161,7 +171,11 @@ impl KeyringSync<'_> {
                 |(id, is_confirmed): &(String, bool)| !is_confirmed || !before.iter().any(|(earlier, _)| earlier == id);
             let has_moved = self.client.gossiped_servers().iter().any(|it| !self.client.known.addresses().contains(it));
             let is_cut_off = |it: &GossipKeyRotation| it.is_due() || !it.server.replica.leader_status().known_leader;
-            if live.is_empty() || live.iter().any(is_in_doubt) || has_moved || self.rotation.is_some_and(is_cut_off) {
+            if live.is_empty()
+                || live.iter().any(is_in_doubt)
+                || has_moved
+                || self.rotation.as_deref().is_some_and(is_cut_off)
+            {
                 return;
             }
             before = live;
@@ -170,7 +184,7 @@ impl KeyringSync<'_> {
 
     /// Fetches the keys and the servers, and joins those unless gossip already has one of them. The `preferred` addresses
     /// are called first.
-    pub(crate) async fn fetch_keyring(&self, preferred: Vec<SocketAddr>) -> anyhow::Result<()> {
+    async fn fetch_keyring(&self, preferred: Vec<SocketAddr>) -> anyhow::Result<()> {
         let pool = &self.client.pool;
         let guard = pool.lock_keyring().await;
         let (Some(servers), Some(previous)) = (self.keyring_sources(), pool.keyring()) else {
@@ -197,11 +211,11 @@ impl KeyringSync<'_> {
         let keyring = Keyring::from_keys(response.keys.iter().map(String::as_str))?;
         let was_cut_off = !previous.contains(keyring.primary()) || !keyring.contains(previous.primary());
         let is_saved = keyring == *previous || guard.replace(keyring).await;
-        if is_saved && let Some(rotation) = self.rotation {
+        if is_saved && let Some(rotation) = &self.rotation {
             rotation.record_rotation(response.rotated_after).await;
         }
         self.client.known.confirm(response.servers).await;
-        let own_id = self.rotation.map(|rotation| &rotation.server.own_info.id);
+        let own_id = self.rotation.as_ref().map(|rotation| &rotation.server.own_info.id);
         let sees_server = self.live_servers().iter().any(|(id, is_confirmed)| *is_confirmed && Some(id) != own_id);
         if (was_cut_off || !sees_server) && !self.leave_requested.is_cancelled() {
             debug!(was_cut_off, "joining the servers because their gossip key or their addresses have changed");
@@ -212,14 +226,14 @@ impl KeyringSync<'_> {
 
     /// Keeps a server that is no longer enrolled from serving its outdated state.
     fn pass_on_verdict(&self) {
-        if let Some(rotation) = self.rotation {
+        if let Some(rotation) = &self.rotation {
             rotation.server.replica.set_dismissed(*self.client.has_lost_name.borrow());
         }
     }
 
     /// Returns the servers to call, or `None` if this node is the leader.
     fn keyring_sources(&self) -> Option<Vec<SocketAddr>> {
-        let Some(rotation) = self.rotation else { return Some(self.client.candidates()) };
+        let Some(rotation) = &self.rotation else { return Some(self.client.candidates()) };
         let cluster = rotation.server.replica.cluster();
         if cluster.is_leader && rotation.server.replica.leader_status().known_leader {
             return None;

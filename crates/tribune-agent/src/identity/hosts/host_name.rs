@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
+use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::InvitedRole;
 use tribune_core::{AgentCommand, Authority, Backoff, CallError, Catalog, NodeName};
 use tribune_gossip::GossipPool;
@@ -15,7 +15,7 @@ use tribune_raft::Replica;
 use super::enrollment_messages::ApplicantClaims;
 use super::redemption::{RedemptionError, redeem};
 use crate::acl::token_authority::TokenAuthorities;
-use crate::config::settings::{AgentTokenPurpose, Settings};
+use crate::config::settings::AgentTokenPurpose;
 use crate::identity::credential_client::NOT_ENROLLED;
 use crate::identity::security::NodeSecurity;
 
@@ -29,18 +29,20 @@ const VERDICT_INTERVAL: Duration = Duration::from_secs(1);
 const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// This agent's claim to its name, and its way to free the names of others.
-pub(crate) struct HostName<'a> {
-    pub(crate) settings: &'a ArcSwap<Settings>,
-    pub(crate) security: &'a NodeSecurity,
+#[derive(Clone)]
+pub(crate) struct HostName {
+    pub(crate) node: NodeName,
+    pub(crate) invitation: Option<InvitationCode>,
+    pub(crate) security: NodeSecurity,
     pub(crate) catalog: Arc<dyn Catalog>,
     /// `None` on a client agent.
-    pub(crate) replica: Option<&'a Replica>,
+    pub(crate) replica: Option<Replica>,
 }
 
-impl HostName<'_> {
+impl HostName {
     /// Tells the servers that this host is absent on purpose, if it is enrolled. It keeps its key, and may return.
     pub(crate) async fn release_own_name(&self, authorities: &TokenAuthorities) {
-        let node = &self.settings.load().identity.name.clone();
+        let node = &self.node;
         if self.security.host_key.is_none() || self.has_lost_name() {
             return;
         }
@@ -62,7 +64,7 @@ impl HostName<'_> {
 
     /// Returns whether the servers have told this agent that it is no longer enrolled.
     pub(crate) fn has_lost_name(&self) -> bool {
-        self.replica.map_or(*self.security.has_lost_name.borrow(), Replica::is_dismissed)
+        self.replica.as_ref().map_or(*self.security.has_lost_name.borrow(), Replica::is_dismissed)
     }
 
     /// Reports the loss of the enrollment, and leaves gossip, where this agent would keep the name from its successor.
@@ -90,8 +92,7 @@ impl HostName<'_> {
 
     /// Presents the configured invitation with this client agent's key, for a host that the servers have forgotten.
     async fn reclaim_name(&self) {
-        let settings = self.settings.load_full();
-        let Some(code) = &settings.invitation else { return };
+        let Some(code) = &self.invitation else { return };
         let Some(key) = &self.security.host_key else { return };
         if code.role != InvitedRole::Client || self.replica.is_some() {
             return;
@@ -105,7 +106,7 @@ impl HostName<'_> {
                 code.ca_hash = authorities_hash(&[root]);
             }
             let claims = ApplicantClaims::Host {
-                node: settings.identity.name.clone(),
+                node: self.node.clone(),
                 is_server: false,
                 token: key.token(),
                 is_returning: true,
@@ -126,7 +127,7 @@ impl HostName<'_> {
 
     /// Only servers have the records, so a client agent goes by whether it is enrolled itself.
     fn may_be_enrolled(&self, node: &NodeName) -> bool {
-        match self.replica {
+        match &self.replica {
             Some(replica) => replica.state().acl().host_named(node.as_str()).is_some(),
             None => self.security.host_key.is_some(),
         }

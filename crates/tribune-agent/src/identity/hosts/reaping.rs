@@ -7,7 +7,7 @@ use tracing::{info, warn};
 use tribune_core::acl::{AclId, HostChange};
 use tribune_core::membership::HostAbsences;
 use tribune_core::{Authority, Topic};
-use tribune_raft::Replica;
+use tribune_raft::{LeaderTerm, Replica};
 
 /// Minimum and maximum time between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 const REAPED_HOSTS_MAX: usize = 128;
 
 /// Reaps hosts as the leader of `term`. Never returns.
-pub(crate) async fn reap_hosts(replica: &Replica, term: u64, timeout: Duration) {
+pub(crate) async fn reap_hosts(replica: &Replica, term: &LeaderTerm, timeout: Duration) {
     let started = Instant::now();
     let mut absences = HostAbsences::new(timeout);
     loop {
@@ -40,10 +40,10 @@ pub(crate) async fn reap_hosts(replica: &Replica, term: u64, timeout: Duration) 
     }
 }
 
-async fn propose_reaping(replica: &Replica, term: u64, hosts: Vec<AclId>) {
+async fn propose_reaping(replica: &Replica, term: &LeaderTerm, hosts: Vec<AclId>) {
     let state = replica.state();
     let nodes: Vec<_> = hosts.iter().filter_map(|id| state.acl().host(id)).map(|host| host.node.to_string()).collect();
-    match replica.propose_as_leader(term, &Authority::Unrestricted, HostChange::Reap(hosts).into()).await {
+    match term.propose(HostChange::Reap(hosts).into()).await {
         Ok(_) => {
             metrics::counter!("tribune.enrollment.reaped").increment(nodes.len() as u64);
             info!(?nodes, "removed the nodes of hosts that are gone, and freed their names");

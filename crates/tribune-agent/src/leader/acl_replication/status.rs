@@ -45,6 +45,16 @@ impl SharedReplicationStatus {
         ended.is_ok_and(|progress| progress.served >= request)
     }
 
+    /// Forgets the progress with another primary than `source`.
+    pub(in crate::leader) fn set_source(&self, source: &DatacenterName) {
+        self.update(|status| {
+            if status.source != *source {
+                *status =
+                    AclReplicationStatus { is_running: status.is_running, ..AclReplicationStatus::new(source.clone()) };
+            }
+        });
+    }
+
     pub(super) fn update(&self, change: impl FnOnce(&mut AclReplicationStatus)) {
         self.0.send_modify(|progress| change(&mut progress.status));
     }

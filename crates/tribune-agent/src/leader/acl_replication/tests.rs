@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::acl::{
@@ -24,11 +25,12 @@ use tribune_federation::{Gateway, WanRoute};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
-use tribune_raft::{Config, ReplicaStorage, ServerInfo};
+use tribune_raft::{Config, RaftRole, ReplicaStorage, ServerInfo};
 use tribune_rpc::{ForwardError, NodeCall};
 use tribune_rpc_server::RpcService;
 
 use super::*;
+use crate::leader::spawn_duty;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A change counts everywhere within a second or two; the rest is for a busy machine.
@@ -280,7 +282,7 @@ impl Federation {
             status: self.status.clone(),
             consul: None,
         };
-        tokio::spawn(replicator.run(self.stop.clone()))
+        spawn_duty(&self.copy.replica, Arc::new(replicator), &self.stop)
     }
 
     async fn stop(self, replicating: tokio::task::JoinHandle<()>) {

@@ -3,13 +3,15 @@
 
 use std::process::{Command as Child, Output};
 
-use tribune_core::{KvChange, KvKey, KvPut, KvPutMode, Node, NodeName, Registration, Session};
+use tokio_util::sync::CancellationToken;
+use tribune_core::{Authority, KvChange, KvKey, KvPut, KvPutMode, Node, NodeName, Registration, Session};
 use tribune_raft::faults::FaultFinder;
 use tribune_raft::simulated_network::SimulatedNetwork;
 use tribune_raft::simulation::{SimulatedDisk, seed_randomness};
 use tribune_raft::{Config, RaftMethod, ReplicaStorage, ServerInfo};
 
 use super::*;
+use crate::leader::spawn_duty;
 
 const FAULT: &str = "TRIBUNE_PLANTED_FAULT";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -75,7 +77,7 @@ impl SimulatedDatacenter {
             let config = Config { transport, ..Config::new(storage, server_info(number)) };
             let replica = Replica::start(config).await.unwrap();
             fabric.connect_server(&server_info(number).id, &replica);
-            tasks.push(tokio::spawn(SessionLeases::new(replica.clone()).run(stop.clone())));
+            tasks.push(spawn_duty(&replica, SessionLeases::new(replica.clone()), &stop));
             replicas.push(replica);
         }
 

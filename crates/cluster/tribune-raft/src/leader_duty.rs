@@ -1,0 +1,88 @@
+//! The one way to work as the leader: a [`LeaderDuty`] runs once per term, and writes through its [`LeaderTerm`].
+//!
+//! ```text
+//!   elected, and the log is applied ─▶ lead ─▶ the term ends, or the server stops ─▶ step_down ─▶ elected …
+//! ```
+
+use std::future::pending;
+
+use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+use tribune_core::state::SnapshotRecord;
+use tribune_core::{Authority, Command, CommandOutcome};
+
+use crate::admin::ClusterAdminError;
+use crate::cluster::RaftRole;
+use crate::error::Error;
+use crate::replica::Replica;
+
+/// Work that only the leader does. [`Replica::run_duty`] runs it.
+pub trait LeaderDuty: Send + Sync {
+    /// Works for one term, and is canceled when that ends. The state has every acknowledged write by now. If this
+    /// returns, the duty rests until the next term.
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()>;
+
+    /// Clears what was true only while this server led, such as gauges. Called once after each term.
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}
+
+/// A term in which this server was elected.
+///
+/// Its writes enter the log in that term or never. They are not forwarded, because the next leader may decide
+/// differently.
+#[derive(Clone)]
+pub struct LeaderTerm {
+    replica: Replica,
+    number: u64,
+}
+
+impl LeaderTerm {
+    /// Returns Raft's number of the term.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Like [`Replica::propose`], with all permissions. Fails with [`Error::Deposed`] once the term has ended.
+    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
+        self.replica.propose_in_term(Some(self.number), None, &Authority::Unrestricted, command).await
+    }
+
+    /// Like [`crate::ClusterAdmin::restore_state`].
+    pub async fn restore_state(&self, records: Vec<SnapshotRecord>) -> Result<(), ClusterAdminError> {
+        self.replica.admin().restore_state_as_leader(self.number, records).await
+    }
+}
+
+impl Replica {
+    /// Runs `duty` in each term that this server leads. Returns after `stop`, or when Raft has stopped.
+    pub fn run_duty<'a>(&'a self, duty: &'a dyn LeaderDuty, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut leadership = self.watch_leadership();
+            let mut role = leadership.next_role().await;
+            while let Some(current) = role {
+                let RaftRole::Leader { term: number } = current else {
+                    role = stop.run_until_cancelled(leadership.next_role()).await.flatten();
+                    continue;
+                };
+
+                let term = LeaderTerm { replica: self.clone(), number };
+                let leading = async {
+                    duty.lead(&term).await;
+                    pending().await
+                };
+                role = tokio::select! {
+                    // A duty must not take another step once it is known that its term has ended.
+                    biased;
+                    () = stop.cancelled() => None,
+                    next = leadership.next_role() => next,
+                    never = leading => never,
+                };
+                debug!(term = number, next = ?role, "ending a duty of the leader");
+                duty.step_down().await;
+            }
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! Reads the gauges at the end of each metrics interval, closes it, and sends it to the configured sinks.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_http::ServerOperations;
+use tribune_xds::XdsServer;
+
+use crate::identity::security::NodeSecurity;
+use crate::leader::record_replication_gauges;
+use crate::protocols::nacos::NacosFrontend;
+use crate::role::RunningRole;
+use crate::takeover_status::TakeoverStatus;
+use crate::telemetry::{self, INTERVAL, MetricsSender, TelemetrySettings};
+use crate::{membership, provisional};
+
+/// The service that closes the metrics intervals.
+pub(crate) struct GaugeReader {
+    pub(crate) settings: watch::Receiver<TelemetrySettings>,
+    pub(crate) runtimes: [Handle; 2],
+    pub(crate) role: RunningRole,
+    pub(crate) lan_pool: GossipPool,
+    pub(crate) security: NodeSecurity,
+    pub(crate) nacos: Option<NacosFrontend>,
+    pub(crate) xds: Option<Arc<XdsServer>>,
+    pub(crate) takeover: TakeoverStatus,
+    /// `None` on a client agent.
+    pub(crate) server_api: Option<Arc<dyn ServerOperations>>,
+}
+
+impl GaugeReader {
+    /// Never returns.
+    pub(crate) async fn run(self) {
+        let mut sender = MetricsSender::default();
+        let mut ticks = interval_at(Instant::now() + INTERVAL, INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.record_gauges();
+            // Tasks are the closest equivalent of goroutines.
+            let tasks: usize = self.runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
+            metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
+            let metrics = telemetry::metrics();
+            metrics.close_interval(SystemTime::now());
+            // The receiver could not tell these metrics from those of the real datacenter.
+            if self.security.is_rehearsal() {
+                continue;
+            }
+            let settings = self.settings.borrow().clone();
+            sender.send_interval(metrics, &settings).await;
+        }
+    }
+
+    /// Updates the gauges, which are read from the state rather than counted.
+    fn record_gauges(&self) {
+        let members = self.lan_pool.members();
+        let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+        let (servers, clients): (Vec<_>, Vec<_>) = alive.partition(|member| membership::is_server(member));
+        metrics::gauge!("members.servers").set(servers.len() as f64);
+        metrics::gauge!("members.clients").set(clients.len() as f64);
+        if let Some(expires_at) = self.security.certificate_expiry() {
+            let left = expires_at.duration_since(tribune_clock::now()).unwrap_or_default();
+            metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
+        }
+        if let Some(nacos) = &self.nacos {
+            nacos.record_gauges();
+        }
+
+        if let Some(xds) = &self.xds {
+            let stats = xds.stats();
+            metrics::gauge!("tribune.xds.streams").set(stats.streams as f64);
+            metrics::gauge!("tribune.xds.watches").set(stats.watches as f64);
+        }
+        self.takeover.record_gauges();
+        let RunningRole::Server(server, federation) = &self.role else { return };
+        if let Some(federation) = federation {
+            federation.record_gauges();
+        }
+        let replication = self.server_api.as_ref().and_then(|api| api.acl_replication());
+        if let Some(status) = replication.filter(|status| status.is_running) {
+            record_replication_gauges(&status);
+        }
+
+        provisional::record_gauges(server.replica.provisional_status());
+        let state = server.replica.state();
+        let everything = tribune_core::Authority::unrestricted();
+        let view = state.view(&everything);
+        metrics::gauge!("state.nodes").set(view.nodes().count() as f64);
+        metrics::gauge!("state.services").set(view.services().count() as f64);
+
+        let instances: usize = view.services().map(|service| service.instance_count()).sum();
+        metrics::gauge!("state.service_instances").set(instances as f64);
+        metrics::gauge!("state.kv_entries").set(state.key_count() as f64);
+        let cluster = server.replica.cluster();
+        metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);
+        metrics::gauge!("raft.applied_index").set(cluster.applied.0 as f64);
+
+        // Touch the gauge, because gauges without recent writes are no longer reported.
+        metrics::gauge!("rpc.queries_blocking").increment(0.0);
+        if cluster.is_leader {
+            let timed = view.sessions().filter(|session| session.value.ttl.is_some()).count();
+            metrics::gauge!("session_ttl.active").set(timed as f64);
+        }
+
+        // Only the leader knows the health of the servers, but a datacenter without one is unhealthy.
+        let (healthy, tolerance) = match server.health_report.load_full() {
+            Some(report) => (f64::from(u8::from(report.healthy)), report.failure_tolerance as f64),
+            None if !server.replica.leader_status().known_leader => (0.0, f64::NAN),
+            None => (f64::NAN, f64::NAN),
+        };
+        metrics::gauge!("autopilot.healthy").set(healthy);
+        metrics::gauge!("autopilot.failure_tolerance").set(tolerance);
+    }
+}

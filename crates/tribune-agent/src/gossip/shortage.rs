@@ -1,0 +1,29 @@
+//! Tells the datacenter that this agent postpones checks for lack of resources. Gossip needs no new socket for that,
+//! whereas the agent's own API may be unable to accept a connection.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::warn;
+use tribune_api::agent::SHORTAGE_TAG;
+use tribune_gossip::GossipPool;
+use tribune_local::has_recent_shortage;
+
+/// Interval between looks at the last shortage.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the gossip tag current. A shortage counts for a minute, which limits how often the tag changes.
+pub(crate) async fn announce_shortages(pool: GossipPool) {
+    let mut is_announced = false;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let is_short = has_recent_shortage();
+        if is_short == is_announced {
+            continue;
+        }
+        is_announced = is_short;
+        if let Err(error) = pool.set_tag(SHORTAGE_TAG, is_short.then(|| "1".to_owned())).await {
+            warn!(%error, tag = SHORTAGE_TAG, "failed to update a gossip tag");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Runs the checks of nodes without an agent while this server leads. `ExternalMonitor` makes the decisions.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{BoxFuture, join_all};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+use tribune_api::diagnosis::AgentFinding;
+use tribune_core::check::{
+    ExternalMonitor, ExternalProbe, ExternalSummary, ProbeContact, ProbeObservation, SecondOpinion,
+    writes_check_definition,
+};
+use tribune_core::{CatalogOp, Command, State, Timestamp, TxnOp};
+use tribune_local::{ExternalProber, has_recent_shortage};
+use tribune_net::NodeClient;
+use tribune_raft::{LeaderDuty, LeaderTerm};
+
+use super::{ConfiguredExternalChecks, SecondOpinionSources};
+use crate::local_server::LocalServer;
+use crate::takeover_status::TakeoverStatus;
+
+/// The time between two rounds, by which a probe or a write can be late. It is well below the shortest interval.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The same with the feature off, when a round only looks for definitions that nobody runs.
+const DISABLED_ROUND_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum number of concurrent proposals, which leaves room for those of clients.
+const PROPOSALS_MAX: usize = 256;
+
+/// The leader's duty to run the external checks.
+pub(crate) struct ExternalChecks {
+    pub(crate) server: LocalServer,
+    /// Replaced when a reload changes `external_checks`.
+    pub(crate) configured: watch::Receiver<Option<Arc<ConfiguredExternalChecks>>>,
+    /// Asks for second opinions. Hundreds of those calls can be open, so they do not share a connection with Raft.
+    pub(crate) client: NodeClient,
+    pub(crate) takeover: TakeoverStatus,
+    /// Empty unless this server leads.
+    pub(crate) summary: watch::Sender<ExternalSummary>,
+}
+
+/// The probes that a leader has started.
+#[derive(Default)]
+struct StartedProbes {
+    results: JoinSet<EndedProbe>,
+    running: Vec<(ExternalProbe, AbortHandle)>,
+}
+
+struct EndedProbe {
+    probe: ExternalProbe,
+    seen: ProbeObservation,
+    contact: ProbeContact,
+    opinions: Option<Vec<SecondOpinion>>,
+}
+
+impl LeaderDuty for ExternalChecks {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut configured = self.configured.clone();
+            loop {
+                let Ok(Some(checks)) = configured.wait_for(Option::is_some).await.map(|it| it.clone()) else { return };
+                tokio::select! {
+                    () = self.monitor_external_checks(&checks, term) => {}
+                    changed = configured.changed() => if changed.is_err() { return },
+                }
+                debug!("restarting the external checks because their settings have changed");
+                self.publish_external_summary(ExternalSummary::default());
+            }
+        })
+    }
+
+    fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let configured = self.configured.borrow().clone();
+            if let Some(checks) = configured {
+                *checks.monitor.lock() = ExternalMonitor::new(checks.rules);
+            }
+            self.publish_external_summary(ExternalSummary::default());
+        })
+    }
+}
+
+impl ExternalChecks {
+    /// Returns a client's command without its effect on the status of the checks that this leader runs.
+    pub(crate) fn keep_check_results(&self, state: &State, command: &Command) -> Option<Command> {
+        if !writes_check_definition(command) || self.takeover.is_idle() {
+            return None;
+        }
+        let checks = self.configured.borrow().clone()?;
+        let edited = checks.monitor.lock().keep_results(state, command);
+        (edited != *command).then_some(edited)
+    }
+
+    /// Never returns.
+    async fn monitor_external_checks(&self, checks: &ConfiguredExternalChecks, term: &LeaderTerm) {
+        let mut probes = StartedProbes::default();
+        let start = Instant::now();
+        let start_time = Timestamp::from(SystemTime::now());
+
+        loop {
+            // While Consul is in charge, this server's state is only a copy.
+            if !self.takeover.is_idle() {
+                let now = start_time.saturating_add(start.elapsed());
+                let (mut round, summary) = {
+                    let mut monitor = checks.monitor.lock();
+                    probes.record_ended(&mut monitor, now);
+                    let round = monitor.plan(&self.server.replica.state(), now);
+                    probes.abort_outdated(&monitor);
+                    (round, monitor.summary())
+                };
+                if !round.probes.is_empty() {
+                    let others = Arc::new(SecondOpinionSources::new(&self.server, self.client.clone()));
+                    for probe in round.probes {
+                        probes.start(probe, &checks.prober, others.clone());
+                    }
+                }
+                self.publish_external_summary(summary);
+                // A target may have recovered while this server could not probe it. The monitor repeats a removal.
+                if has_recent_shortage() {
+                    round.commands.retain(|command| !deregisters_service(command));
+                }
+                propose_all(term, round.commands).await;
+            }
+            sleep(if checks.rules.is_enabled { ROUND_INTERVAL } else { DISABLED_ROUND_INTERVAL }).await;
+        }
+    }
+
+    fn publish_external_summary(&self, summary: ExternalSummary) {
+        let unchecked: usize = summary.unchecked.values().map(|(count, _)| count).sum();
+        if *self.summary.borrow() != summary {
+            debug!(running = summary.running, unchecked = ?summary.unchecked, "the external checks have changed");
+        } else if summary == ExternalSummary::default() {
+            // A datacenter without such checks needs no gauges.
+            return;
+        }
+        metrics::gauge!("tribune.external_checks.running").set(summary.running as f64);
+        metrics::gauge!("tribune.external_checks.unchecked").set(unchecked as f64);
+        self.summary.send_replace(summary);
+    }
+}
+
+impl StartedProbes {
+    fn start(&mut self, probe: ExternalProbe, prober: &ExternalProber, others: Arc<SecondOpinionSources>) {
+        metrics::counter!("tribune.external_checks.probes").increment(1);
+        let asked = probe.clone();
+        let probing = prober.probe_with_opinions(&probe, Box::pin(async move { others.ask(&asked).await }));
+        let running = probe.clone();
+        let task = self.results.spawn(async move {
+            let (seen, contact, opinions) = probing.await;
+            EndedProbe { probe, seen, contact, opinions }
+        });
+        self.running.push((running, task));
+    }
+
+    fn record_ended(&mut self, monitor: &mut ExternalMonitor, now: Timestamp) {
+        while let Some(joined) = self.results.try_join_next() {
+            if let Ok(EndedProbe { probe, seen, contact, opinions }) = joined {
+                monitor.record(&probe, seen, contact, opinions.as_deref(), now);
+            }
+        }
+    }
+
+    /// Otherwise replacing a check over and over would queue any number of probes.
+    fn abort_outdated(&mut self, monitor: &ExternalMonitor) {
+        self.running.retain(|(_, task)| !task.is_finished());
+        for (_, task) in self.running.iter().filter(|(probe, _)| !monitor.awaits(probe)) {
+            task.abort();
+        }
+    }
+}
+
+/// Returns what the leader tells the rest of its datacenter about external checks.
+pub(crate) fn external_findings(summary: &ExternalSummary) -> Vec<AgentFinding> {
+    let mut findings = Vec::new();
+    for (reason, (count, node)) in &summary.unchecked {
+        findings.push(AgentFinding::checks_not_run(*reason, *count, node.as_str()));
+    }
+    if summary.running > 0 {
+        findings.push(AgentFinding::ExternalChecksRun { count: summary.running });
+    }
+    findings
+}
+
+fn deregisters_service(command: &Command) -> bool {
+    let Command::Transaction(transaction) = command else { return false };
+    transaction.0.iter().any(|operation| matches!(operation, TxnOp::Service(_, CatalogOp::DeleteAt(..))))
+}
+
+/// Proposes the commands of one round. After an error it leaves the rest to the next round, which derives them again.
+async fn propose_all(term: &LeaderTerm, commands: Vec<Command>) {
+    for batch in commands.chunks(PROPOSALS_MAX) {
+        let propose = |command: &Command| term.propose(command.clone());
+        let outcomes = join_all(batch.iter().map(propose)).await;
+        let changes = outcomes.iter().flatten().filter(|outcome| outcome.is_change()).count();
+        debug!(proposed = batch.len(), changes, "writing the results of external checks");
+        if let Some(Err(error)) = outcomes.iter().find(|outcome| outcome.is_err()) {
+            debug!(%error, "cannot write the results of external checks");
+            return;
+        }
+    }
+}
