@@ -113,8 +113,9 @@ class AuthMethod(unittest.TestCase):
                 self.create_method(name, **self.explicit | change)
                 self.assertEqual(self.status(self.web, name), 500)
 
-    def test_tokens_are_never_sent_to_a_metadata_service_or_unencrypted_to_a_public_address(self):
-        for url, reason in (("https://169.254.169.254", "may not"), ("http://203.0.113.1", "https")):
+    def test_tokens_are_never_sent_to_a_forbidden_address(self):
+        # The unit tests of tribune-auth cover which addresses those are. This one stays within the server's own pod.
+        for url, reason in (("https://0.0.0.0:1", "may not"), ("http://0.0.0.0:1", "https")):
             method = {"Name": "unsafe", "Type": "kubernetes", "Config": self.explicit | {"Host": url}}
             response, text = self.registry.send("PUT", "acl/auth-method", method)
             self.assertEqual(response.status, 500)

@@ -66,7 +66,12 @@ pub(crate) async fn read_response(request: RequestBuilder, bytes_max: usize) -> 
 async fn resolve(host: &str, port: u16, is_encrypted: bool) -> Result<Vec<SocketAddr>, String> {
     let name = host.trim_matches(['[', ']']);
     let found = tokio::net::lookup_host((name, port)).await.map_err(|error| format!("lookup {name}: {error}"))?;
-    let allowed: Vec<SocketAddr> = found.filter(|address| is_allowed_address(address.ip(), is_encrypted)).collect();
+    select_addresses(name, found.collect(), is_encrypted)
+}
+
+/// Returns the allowed ones among the addresses of `name`. Fails if there are none.
+fn select_addresses(name: &str, mut allowed: Vec<SocketAddr>, is_encrypted: bool) -> Result<Vec<SocketAddr>, String> {
+    allowed.retain(|address| is_allowed_address(address.ip(), is_encrypted));
     match (allowed.is_empty(), is_encrypted) {
         (false, _) => Ok(allowed),
         (true, true) => Err(format!("{name} resolves to an address from which keys may not be fetched")),
@@ -126,6 +131,17 @@ fn error_chain(error: &reqwest::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_without_an_allowed_address_is_refused_with_the_reason() {
+        let [metadata, public, private]: [SocketAddr; 3] =
+            ["169.254.169.254:80", "203.0.113.1:80", "10.1.2.3:80"].map(|address| address.parse().unwrap());
+        let refusal = |address, is_encrypted| select_addresses("issuer", vec![address], is_encrypted).unwrap_err();
+        assert!(refusal(metadata, true).contains("from which keys may not be fetched"));
+        assert!(refusal(metadata, false).contains("http is only allowed for private addresses"));
+        assert!(refusal(public, false).contains("over https"));
+        assert_eq!(select_addresses("issuer", vec![metadata, public, private], false), Ok(vec![private]));
+    }
 
     #[test]
     fn outbound_requests_are_restricted_by_address_and_scheme() {

@@ -111,12 +111,16 @@ mod tests {
 
     #[tokio::test]
     async fn only_http_urls_are_fetched() {
+        // If the guard were broken, a request to the unspecified address would reach only this listener.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let [plain, encrypted] = ["http", "https"].map(|scheme| format!("{scheme}://0.0.0.0:{port}/keys"));
         for (url, expected) in [
             ("file:///etc/passwd", "unsupported protocol scheme \"file\""),
             ("/etc/passwd", "is not a valid URL"),
             ("ftp://127.0.0.1/x", "unsupported protocol scheme \"ftp\""),
-            ("http://169.254.169.254/latest/meta-data", "http is only allowed for private addresses"),
-            ("https://169.254.169.254/latest/meta-data", "from which keys may not be fetched"),
+            (plain.as_str(), "http is only allowed for private addresses"),
+            (encrypted.as_str(), "from which keys may not be fetched"),
         ] {
             let refused = fetch_document(url, "").await.unwrap_err();
             assert!(refused.contains(expected), "{url}: {refused}");
