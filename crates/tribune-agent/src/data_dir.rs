@@ -212,11 +212,7 @@ pub fn check_format(path: &Path) -> Result<(), RejectedDataDir> {
     let advice = match format.cmp(&FORMAT) {
         Ordering::Equal => return Ok(()),
         Ordering::Greater => "Run the version that wrote it",
-        Ordering::Less => {
-            "It was written by a development build and cannot be upgraded: use an empty data_dir. To keep the \
-             datacenter's data, first run `tribune snapshot save -format=consul` with that build, and restore the file \
-             with this one"
-        }
+        Ordering::Less => "No release has written this format: use an empty data_dir",
     };
     Err(RejectedDataDir(format!(
         "data_dir {}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; nothing was \

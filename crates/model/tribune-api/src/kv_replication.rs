@@ -118,7 +118,7 @@ impl KvFreezeReason {
                 format!("Check that `tribune federation` lists {source} in {own}, and {own} in {source}.")
             }
             KvCopyFailure::Unsupported => {
-                format!("Upgrade the servers of {source}, and of any datacenter that relays between it and {own}.")
+                format!("Run `tribune federation` in {source}, and in any datacenter that relays between it and {own}.")
             }
             KvCopyFailure::NotAllowed => {
                 format!(

@@ -53,14 +53,13 @@ pub fn change_alerts(alerts: &mut OpenAlerts, changes: &AlertChanges) {
 mod tests {
     use super::*;
     use crate::state::{RestoreMark, State};
-    use crate::{Command, FeatureLevel, Index};
+    use crate::{Command, Index};
 
     #[test]
     fn alerts_survive_a_snapshot_and_are_not_replaced_by_a_restore() {
         let [kind, severity, subject, summary, remedy] = ["a", "b", "c", "d", "e"].map(str::to_owned);
         let alert = OpenAlert { stage: AlertStage::Posted, kind, severity, subject, summary, remedy };
         let open = Command::ChangeAlerts([("key".to_owned(), Some(alert.clone()))].into());
-        assert_eq!(open.feature_level(), FeatureLevel::ALERTS);
         let mut state = State::default();
         state.apply(Index(1), &open);
         let mut restored = State::from_records(state.records()).unwrap();

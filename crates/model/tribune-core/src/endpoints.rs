@@ -331,8 +331,6 @@ mod tests {
         let last_is_drained = [Some(0), Some(0), Some(2)];
         assert_eq!(describe("web.service._all", last_is_drained), [(0, 2), (0, 1), (2, 0)]);
         assert_eq!(describe("web.service.europe.sg", last_is_drained), [(0, 2), (1, 1), (2, 0)]);
-        // An older server does not say whether a datacenter is only a last resort.
-        assert_eq!(describe("web.service._all", [None; 3]), [(0, 2), (1, 1), (2, 0)]);
     }
 
     #[test]

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::command::Command;
-use crate::session::SessionChange;
 
 /// The set of features that a server supports. Each level includes all lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,14 +20,9 @@ use crate::session::SessionChange;
 pub struct FeatureLevel(u32);
 
 impl FeatureLevel {
-    /// The commands of the first release, which every server supports.
+    /// The commands of the first release, which every server supports. Stored data may also hold the levels 2 and 3,
+    /// which add nothing to these.
     pub const FIRST: Self = Self(1);
-
-    /// The open alerts.
-    pub const ALERTS: Self = Self(2);
-
-    /// Keys and locks that are shared with other datacenters.
-    pub const SHARED_KEYS: Self = Self(3);
 
     /// Purging values from the history.
     pub const HISTORY_PURGE: Self = Self(4);
@@ -99,9 +93,6 @@ impl Command {
     /// Returns the level that a server needs to decode this command and apply it consistently.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
-            Self::Session(change) if matches!(&**change, SessionChange::Create(session) if session.is_remote) => {
-                FeatureLevel::SHARED_KEYS
-            }
             Self::Register(_)
             | Self::Deregister(_)
             | Self::Degrade(_)
@@ -118,9 +109,9 @@ impl Command {
             | Self::SetTakeover(_)
             | Self::SetBackupSecret(_)
             | Self::Acl(_)
+            | Self::ChangeAlerts(_)
+            | Self::KvReplication(_)
             | Self::SetDatacenterLink { .. } => FeatureLevel::FIRST,
-            Self::ChangeAlerts(_) => FeatureLevel::ALERTS,
-            Self::KvReplication(_) => FeatureLevel::SHARED_KEYS,
             Self::PurgeHistory(_) => FeatureLevel::HISTORY_PURGE,
             Self::RaiseFeatureLevel(level) => *level,
         }
@@ -166,16 +157,6 @@ mod tests {
         let mut restored = State::default();
         restored.take_over_from(&state, RestoreMark { at: Index(5), ..RestoreMark::default() });
         assert_eq!(restored.feature_level(), FeatureLevel::UNRELEASED);
-    }
-
-    #[test]
-    fn only_a_remote_session_needs_a_later_level() {
-        let id = crate::SessionId::new("c0477fcc-d9d7-9872-067c-d1cbf7cf237c").unwrap();
-        let session = crate::Session::new(id, crate::NodeName::new("dc2/n").unwrap());
-        for (is_remote, level) in [(false, FeatureLevel::FIRST), (true, FeatureLevel::SHARED_KEYS)] {
-            let create = SessionChange::Create(crate::Session { is_remote, ..session.clone() });
-            assert_eq!(Command::Session(Box::new(create)).feature_level(), level);
-        }
     }
 
     #[test]

@@ -368,8 +368,8 @@ pub enum KvCopyFailure {
     /// The source is not in the federation, or this datacenter is not in the source's.
     #[error("the two datacenters are not federated")]
     NotFederated,
-    /// The source or a relay has rejected the call itself, as a version without this feature does.
-    #[error("the source or a relay runs a version that cannot replicate keys")]
+    /// The source or a relay has rejected the call itself. The manual documents the name.
+    #[error("the source or a relay has rejected the request for the keys")]
     Unsupported,
     /// The source has no grant that covers the prefix.
     #[error("the source does not allow it")]

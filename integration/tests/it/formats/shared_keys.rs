@@ -27,7 +27,7 @@ pub(super) fn write(agent: &Agent, remote: &Agent, name: &str) -> Result<()> {
     lock_from_remote(agent, remote, name)
 }
 
-/// Retries, because a new datacenter needs some time to raise its feature level, and a restarted one to reconnect.
+/// Retries, because a new or restarted datacenter needs some time to connect.
 fn change(agent: &Agent, method: &str, target: &str) {
     wait(target, || agent.ok(method, &format!("{REPLICATION}/{target}"), &Value::Null).map(drop));
 }

@@ -16,8 +16,8 @@ use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{
-    Check, FeatureLevel, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State,
-    Topic, Versioned, autopilot,
+    Check, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State, Topic,
+    Versioned, autopilot,
 };
 
 use super::stream::{ConsulRecord, read_records};
@@ -444,9 +444,6 @@ impl ConsulImport {
         let mut topics =
             BTreeSet::from([Catalog, Nodes, Services, Checks, Autopilot, Coordinates, Queries, Acl, Sessions, Leases]);
         let mut records = vec![SnapshotRecord::Header { index, node_floor: index, service_floor: index }];
-        if self.sessions.values().any(|session| session.value.is_remote) {
-            records.push(SnapshotRecord::FeatureLevel(FeatureLevel::SHARED_KEYS));
-        }
         for (key, ImportedNode { node, instances, checks, .. }) in self.nodes {
             topics.insert(Topic::Node(key));
             topics.extend(instances.values().map(|instance| Topic::Service(instance.value.name.folded())));

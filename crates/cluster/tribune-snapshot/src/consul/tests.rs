@@ -234,12 +234,10 @@ fn a_remote_session_keeps_its_lock_through_export_and_import() {
     let (state, _) = import(&export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap().archive).unwrap();
     assert!(state.view(&Authority::unrestricted()).session(&id).unwrap().value.is_remote);
     assert_eq!(entry(&state, "k").session, Some(id.clone()));
-    assert_eq!(state.feature_level(), tribune_core::FeatureLevel::SHARED_KEYS);
 
     for orphan in [held_from("n", "15s"), held_from("dc2/n", "")] {
         let (state, _) = import(&orphan).unwrap();
         assert_eq!(entry(&state, "k").session, None);
-        assert_eq!(state.feature_level(), tribune_core::FeatureLevel::FIRST);
     }
 }
 

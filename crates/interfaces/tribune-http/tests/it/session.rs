@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::Request;
 use serde_json::{Value, json};
 use tribune_api::OriginAgent;
-use tribune_core::{CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
+use tribune_core::{DatacenterName, NodeName};
 
 use crate::node::{TestNode, TestResponse};
 
@@ -128,16 +128,9 @@ async fn put_from_dc2(node: &TestNode, token: &str, uri: &str, body: &str) -> Te
     node.request(Request::put(uri).header("X-Consul-Token", token).extension(Arc::new(origin)), body.to_owned()).await
 }
 
-/// Does what the leader's tasks would do. The node must be the leader already.
-fn announce_current_level(node: &TestNode) {
-    let common = CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]);
-    node.replica.set_common_features(node.replica.cluster().term, common);
-}
-
 #[tokio::test]
 async fn a_remote_session_is_independent_of_every_node() {
     let node = alive().await;
-    announce_current_level(&node);
     let check = json!({"CheckID": "c", "Name": "c", "Type": "session", "Definition": {"SessionName": "s"}});
     let impostor = json!({"Node": "dc2/n1", "Address": "10.0.0.1", "Check": check});
     node.put_ok("/v1/catalog/register", &impostor.to_string()).await;
@@ -190,7 +183,6 @@ async fn other_sessions_from_another_datacenter_need_a_node() {
 async fn a_remote_session_needs_a_rule_for_its_label() {
     let node = crate::acl::start().await;
     let manager = crate::acl::bootstrap(&node).await;
-    announce_current_level(&node);
     let owner = manager.with_rules("owner", r#"session_prefix "dc2/" { policy = "write" }"#).await;
     let rules = r#"session "n1" { policy = "write" } session_prefix "dc3/" { policy = "write" }"#;
     let stranger = manager.with_rules("stranger", rules).await;

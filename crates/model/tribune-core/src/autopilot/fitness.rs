@@ -46,17 +46,4 @@ mod tests {
         assert_eq!(of(true, true), of(false, true), "a transfer between full disks would gain nothing");
         assert!(of(true, true) < LeaderFitness::Unknown);
     }
-
-    #[test]
-    fn the_vitals_of_an_older_version_are_those_of_an_ordinary_server() {
-        #[derive(Default, serde::Serialize)]
-        struct OlderVitals {
-            fsync: std::time::Duration,
-            round_trip: std::time::Duration,
-            is_disk_full: bool,
-            has_diverged: bool,
-        }
-        let older = rmp_serde::to_vec_named(&OlderVitals::default()).unwrap();
-        assert_eq!(LeaderFitness::of(&rmp_serde::from_slice(&older).unwrap()), LeaderFitness::Fit);
-    }
 }

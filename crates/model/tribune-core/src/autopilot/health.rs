@@ -74,7 +74,6 @@ pub struct ServerVitals {
     /// Its clocks when it last responded.
     pub clock: Option<ClockReading>,
     /// Whether it leads only while no other voter can.
-    #[serde(default)]
     pub is_tie_breaker: bool,
     /// The size of its state.
     #[serde(default)]

@@ -97,8 +97,6 @@ impl Links {
                 let conflict = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX).map(Box::new);
                 if let Some(conflict) = &conflict {
                     self.0.table.write().directory.note_conflict(conflict, Instant::now());
-                    // An earlier version would advise erasing this cluster.
-                    rejection.reason = conflict.to_string();
                     if self.trust(&to.datacenter) != DatacenterTrust::Restricted {
                         Box::pin(self.reclaim_name(conflict)).await;
                     }

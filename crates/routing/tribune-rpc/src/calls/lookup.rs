@@ -72,11 +72,9 @@ pub struct LookupResponse {
     pub unreachable: Vec<DatacenterName>,
     /// `None` if the caller has this version.
     pub changes: Option<LookupChanges>,
-    /// Orders the result against those of other servers. `None` if it has no order, or the server is too old to tell.
-    #[serde(default)]
+    /// Orders the result against those of other servers. `None` if it has no order.
     pub position: Option<DataPosition>,
     /// The staleness of the server, in whole seconds rounded up.
-    #[serde(default)]
     pub staleness_secs: u64,
     /// If not empty, the server has found nothing, and has no copy of these datacenters. The result is then what the
     /// caller [holds](LookupRequest::held) of them.

@@ -116,7 +116,7 @@ impl HostName {
                 RedemptionError::Unreachable { .. } | RedemptionError::CheckFailed(_) => {
                     debug!(%failure, "cannot check this host's enrollment yet")
                 }
-                RedemptionError::Foreign { .. } | RedemptionError::Refused(_) | RedemptionError::Unsupported(_) => {
+                RedemptionError::Foreign { .. } | RedemptionError::Refused(_) => {
                     error!(why = %failure, "the configured invitation cannot enroll this host again");
                     return;
                 }

@@ -52,9 +52,6 @@ pub enum RedemptionError {
     /// The host's agent could not work, because of a closed port or a wrong clock.
     #[error("{0}. Then run this again; this attempt has not used the invitation")]
     CheckFailed(String),
-    /// The servers rejected the call that confirms an enrollment, as older versions do.
-    #[error("the servers cannot tell whether this host has joined ({0}). If they are older, upgrade them")]
-    Unsupported(String),
     /// No server decided the request.
     #[error("no server of the invitation responded: {reason}. {advice}")]
     Unreachable {
@@ -65,6 +62,27 @@ pub enum RedemptionError {
         /// Whether the invitation may have been used nevertheless.
         may_have_arrived: bool,
     },
+}
+
+/// How far a failed attempt came. The failure that came furthest is the one to report.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum FailureProgress {
+    NoResponse,
+    OtherDatacenter,
+    Rejected,
+    /// The invitation may have been used, which the operator needs to learn before anything else.
+    OutcomeUnknown,
+}
+
+impl FailureProgress {
+    fn of(error: &RedemptionError) -> Self {
+        match error {
+            RedemptionError::Unreachable { may_have_arrived: false, .. } => Self::NoResponse,
+            RedemptionError::Foreign { .. } => Self::OtherDatacenter,
+            RedemptionError::Refused(_) | RedemptionError::CheckFailed(_) => Self::Rejected,
+            RedemptionError::Unreachable { may_have_arrived: true, .. } => Self::OutcomeUnknown,
+        }
+    }
 }
 
 /// A redeemed invitation.
@@ -161,10 +179,9 @@ async fn try_until_decided(mut redeemer: Redeemer<'_>, patience: Duration) -> Re
             }
             RedemptionError::Unreachable { .. } => patience,
             RedemptionError::Refused(EnrollmentRefusal::Unknown(_)) => UNKNOWN_PATIENCE,
-            RedemptionError::Refused(_)
-            | RedemptionError::Foreign { .. }
-            | RedemptionError::CheckFailed(_)
-            | RedemptionError::Unsupported(_) => Duration::ZERO,
+            RedemptionError::Refused(_) | RedemptionError::Foreign { .. } | RedemptionError::CheckFailed(_) => {
+                Duration::ZERO
+            }
         };
         if started.elapsed() >= limit {
             return Err(error);
@@ -188,12 +205,7 @@ impl Redeemer<'_> {
             }
         }
 
-        let failure = failures.into_iter().max_by_key(|error| match error {
-            RedemptionError::Unreachable { may_have_arrived: true, .. } => 3,
-            RedemptionError::Refused(_) | RedemptionError::CheckFailed(_) => 2,
-            RedemptionError::Foreign { .. } | RedemptionError::Unsupported(_) => 1,
-            RedemptionError::Unreachable { .. } => 0,
-        });
+        let failure = failures.into_iter().max_by_key(FailureProgress::of);
         Err(failure.unwrap_or_else(|| self.unreachable("it has no address".to_owned())))
     }
 
@@ -218,10 +230,7 @@ impl Redeemer<'_> {
             None => client.call(&to, NodeCall::Enroll.path(), &self.request, deadline).await,
             Some(known_servers) => {
                 let request = ConfirmationRequest { enrollment: self.request.clone(), known_servers };
-                match client.call(&to, NodeCall::ConfirmEnrollment.path(), &request, deadline).await {
-                    Err(CallError::Refused(reason)) => return Err(RedemptionError::Unsupported(reason)),
-                    response => response,
-                }
+                client.call(&to, NodeCall::ConfirmEnrollment.path(), &request, deadline).await
             }
         };
         match response.and_then(|response| response.map_err(CallError::Unknown)) {
@@ -329,7 +338,7 @@ impl RedemptionError {
         match self {
             Self::Refused(refusal) => !matches!(refusal, EnrollmentRefusal::Unknown(_)),
             Self::CheckFailed(_) => true,
-            Self::Foreign { .. } | Self::Unsupported(_) | Self::Unreachable { .. } => false,
+            Self::Foreign { .. } | Self::Unreachable { .. } => false,
         }
     }
 }

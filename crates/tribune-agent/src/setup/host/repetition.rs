@@ -57,8 +57,6 @@ impl HostSetup {
             // An old invitation may be forgotten, or name only former servers. The agent's membership is checked later.
             Err(_) if is_used_here => Ok(true),
             Err(RedemptionError::Refused(EnrollmentRefusal::Invalid(_))) => Ok(false),
-            // Older servers enroll a client host or a datacenter again, which does no harm.
-            Err(RedemptionError::Unsupported(_)) if code.role != InvitedRole::Server => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
