@@ -1,19 +1,25 @@
 //! Drafts built from the records of a remote lookup, which may come from several datacenters and may be stale or
 //! incomplete.
+//!
+//! ```text
+//!  records ─▶ draft ─▶ rank ─▶ drop aliases ─▶ combine ─▶ mark ─▶ AnswerDraft
+//!             └──── one draft per datacenter ────┘
+//! ```
 
-use std::collections::BTreeSet;
+mod part_drafts;
+
 use std::net::IpAddr;
 
 use super::answer_draft::{AnswerDraft, DraftDependencies};
 use super::extended_error::ExtendedDnsError;
-use super::record::{RecordData, RecordType, ResponseCode};
+use super::record::ResponseCode;
 use super::subject::{LocatedSubject, parse_subject};
 use super::zone::Zone;
-use super::{DnsQuestion, draft_from_slice};
+use super::{DnsQuestion, DomainName, draft_from_slice};
 use crate::catalog::FoundRecords;
-use crate::federation::{FederatedRecords, SearchScope};
+use crate::federation::FederatedRecords;
 use crate::lookup::LookupScope;
-use crate::weight_scale::WeightScale;
+use part_drafts::PartDrafts;
 
 /// Builds the draft for [`DnsResolution::AskRemote`](super::DnsResolution::AskRemote) from the records that were found.
 ///
@@ -27,88 +33,116 @@ pub fn draft_from_records(
     translates_wan: bool,
     client: IpAddr,
 ) -> Option<AnswerDraft> {
-    let (domain, labels) = zone.split_name(&question.name)?;
-    let Some(LocatedSubject { location, .. }) = parse_subject(&labels, question.record_type) else {
-        // The name is that of a datacenter, which the lookup has shown to exist.
+    let source = RemoteDraftSource { records, zone, translates_wan, client };
+    let Some(remote) = RemoteQuestion::parse(question, source) else {
+        // The name is that of a datacenter, which the lookup has shown to exist, or it is outside the zone.
         return AnswerDraft::for_parent_name(question, zone);
     };
-    // A search list can produce a name without a location. A part then shows that the name was unused when last seen.
-    // A prepared query always has a part while the other datacenters are reachable, so that shows nothing.
-    let is_partitioned = records.unreachable.iter().any(|name| *name != zone.datacenter);
-    let shows_unused = |part: &FoundRecords| part.query.is_none() || is_partitioned;
-    let is_foreign = location == LookupScope::Default && records.parts.first().is_some_and(shows_unused);
-    let draft_part = |part: &FoundRecords, zone: &Zone| {
+    let combined = PartDrafts::draft(&remote)?.rank()?.drop_aliases().combine();
+    Some(remote.mark(combined))
+}
+
+/// The inputs of a draft besides its question. See [`draft_from_records`].
+#[derive(Clone, Copy)]
+struct RemoteDraftSource<'a> {
+    records: &'a FederatedRecords,
+    zone: &'a Zone,
+    translates_wan: bool,
+    client: IpAddr,
+}
+
+/// A question that has a subject, with the records that were found for it.
+struct RemoteQuestion<'a> {
+    question: &'a DnsQuestion,
+    /// The domain of the zone that holds the name.
+    domain: &'a DomainName,
+    location: LookupScope,
+    source: RemoteDraftSource<'a>,
+}
+
+/// How far the records of a lookup can be relied on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RecordReliability {
+    /// Every datacenter that matters has confirmed its records.
+    Current,
+    /// The records are confirmed, but a datacenter that could have changed the result is unreachable.
+    Incomplete,
+    /// Some records could not be confirmed. Others may be missing too.
+    Stale,
+}
+
+impl<'a> RemoteQuestion<'a> {
+    /// Returns `None` if the name is outside the zone or has no subject.
+    fn parse(question: &'a DnsQuestion, source: RemoteDraftSource<'a>) -> Option<Self> {
+        let (domain, labels) = source.zone.split_name(&question.name)?;
+        let LocatedSubject { location, .. } = parse_subject(&labels, question.record_type)?;
+        Some(Self { question, domain, location, source })
+    }
+
+    /// Returns the draft for the records of one datacenter. `zone` is the local one.
+    fn draft_part(&self, part: &FoundRecords, zone: &Zone) -> Option<AnswerDraft> {
+        let RemoteDraftSource { translates_wan, client, .. } = self.source;
         let query = part.query.as_deref();
         let view = part.state.view(&part.authority);
         if part.datacenter == zone.datacenter {
-            return draft_from_slice(question, query, view, zone, client);
+            return draft_from_slice(self.question, query, view, zone, client);
         }
         // Names in the answer must refer to the datacenter of the records. A zone there is never the caller's.
         let datacenter = part.datacenter.clone();
         let zone = Zone { datacenter, node: None, preference: None, prefers_wan: translates_wan, ..zone.clone() };
-        draft_from_slice(question, query, view, &zone, client)
-    };
-    let mut drafts: Vec<AnswerDraft> =
-        records.parts.iter().map(|part| draft_part(part, zone)).collect::<Option<_>>()?;
+        draft_from_slice(self.question, query, view, &zone, client)
+    }
 
-    // `_all` compares ranks across datacenters, so a preference in one makes health and weight count in all.
-    if location == LookupScope::Search(SearchScope::All) && drafts.iter().any(|draft| draft.is_ranked) {
-        let zone = Zone { always_ranks: true, ..zone.clone() };
-        for (draft, part) in drafts.iter_mut().zip(&records.parts) {
-            if !draft.is_ranked {
-                *draft = draft_part(part, &zone)?;
-            }
+    /// Returns the draft for a subject that no datacenter has.
+    fn draft_absence(&self) -> AnswerDraft {
+        let zone = self.source.zone;
+        let has_names_below = zone.has_names_below(&self.question.name);
+        let code = if has_names_below { ResponseCode::NoError } else { ResponseCode::NxDomain };
+        let authority = vec![zone.soa_record(self.domain)];
+        AnswerDraft { authority, ..AnswerDraft::empty(code, DraftDependencies::Everything) }
+    }
+
+    /// Marks a draft from stale or incomplete records, or replaces it with a SERVFAIL.
+    fn mark(&self, mut draft: AnswerDraft) -> AnswerDraft {
+        let error = match RecordReliability::of(self.source.records) {
+            RecordReliability::Current => return draft,
+            RecordReliability::Incomplete => ExtendedDnsError::NoReachableAuthority,
+            RecordReliability::Stale => ExtendedDnsError::StaleAnswer,
+        };
+        // Resolvers cache a negative answer whatever its extended error, so a name of ours gets one only from current
+        // data.
+        if draft.code == ResponseCode::NxDomain && !self.is_foreign() {
+            return AnswerDraft::unreachable();
+        }
+        draft.mark(error);
+        draft
+    }
+
+    /// Returns whether a name that was not found is probably not meant for this zone.
+    ///
+    /// A search list can produce a name without a location. A part then shows that the name was unused when last seen.
+    /// A prepared query always has a part while the other datacenters are reachable, so that shows nothing.
+    fn is_foreign(&self) -> bool {
+        let RemoteDraftSource { records, zone, .. } = self.source;
+        let is_partitioned = records.unreachable.iter().any(|name| *name != zone.datacenter);
+        let shows_unused = |part: &FoundRecords| part.query.is_none() || is_partitioned;
+        self.location == LookupScope::Default && records.parts.first().is_some_and(shows_unused)
+    }
+}
+
+impl RecordReliability {
+    fn of(records: &FederatedRecords) -> Self {
+        if records.age().is_some() {
+            Self::Stale
+        } else if records.unreachable.is_empty() {
+            Self::Current
+        } else {
+            Self::Incomplete
         }
     }
-    let unusable = drafts.iter_mut().flat_map(|draft| std::mem::take(&mut draft.unusable)).collect();
-
-    // A resolver applies an alias to all record types, so that of one datacenter would hide the addresses of another.
-    if drafts.len() > 1 && drafts.iter().any(AnswerDraft::is_alias) && question.record_type != RecordType::A {
-        let for_ipv4 = DnsQuestion { record_type: RecordType::A, ..question.clone() };
-        let addresses = draft_from_records(&for_ipv4, records, zone, translates_wan, client);
-        if addresses.is_some_and(|addresses| addresses.shuffled) {
-            for draft in drafts.iter_mut().filter(|draft| draft.is_alias()) {
-                draft.sets.clear();
-                draft.authority = vec![zone.soa_record(domain)];
-            }
-        }
-    }
-
-    let found = match location {
-        LookupScope::Search(SearchScope::All) => {
-            let is_local = records.parts.iter().map(|part| part.datacenter == zone.datacenter);
-            unite(drafts.into_iter().zip(is_local).collect())
-        }
-        LookupScope::Search(SearchScope::Group(_)) | LookupScope::Datacenter(_) | LookupScope::Default => drafts.pop(),
-    };
-
-    let absent = if zone.has_names_below(&question.name) { ResponseCode::NoError } else { ResponseCode::NxDomain };
-    let mut draft = found.unwrap_or_else(|| AnswerDraft {
-        authority: vec![zone.soa_record(domain)],
-        ..AnswerDraft::empty(absent, DraftDependencies::Everything)
-    });
-
-    // Resolvers cache a negative answer whatever its extended error, so a name of ours gets one only from current data.
-    let is_current = records.unreachable.is_empty() && records.age().is_none();
-    if draft.code == ResponseCode::NxDomain && !is_current && !is_foreign {
-        return Some(AnswerDraft::unreachable());
-    }
-    if !records.unreachable.is_empty() {
-        draft.mark(ExtendedDnsError::NoReachableAuthority);
-    }
-
-    if records.age().is_some() {
-        draft.mark(ExtendedDnsError::StaleAnswer);
-    }
-    Some(AnswerDraft { dependencies: DraftDependencies::Everything, unusable, ..draft })
 }
 
 impl AnswerDraft {
-    /// Returns whether the draft for a service has aliases. Its address and SRV records would be shuffled.
-    fn is_alias(&self) -> bool {
-        !self.shuffled && !self.sets.is_empty()
-    }
-
     /// Returns the answer without records for a name that can only have names below it, or `None` for any other name.
     pub fn for_parent_name(question: &DnsQuestion, zone: &Zone) -> Option<Self> {
         let (domain, labels) = zone.split_name(&question.name)?;
@@ -118,48 +152,5 @@ impl AnswerDraft {
     }
 }
 
-/// Combines the drafts of several datacenters, each paired with whether it is the local one. The records of one rank
-/// keep this order. Returns `None` if no datacenter has the service.
-fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
-    let mut existing: Vec<_> = drafts.into_iter().filter(|(draft, _)| draft.code == ResponseCode::NoError).collect();
-    let outranked: Vec<_> = existing.iter_mut().flat_map(|(draft, _)| std::mem::take(&mut draft.outranked)).collect();
-    // Aliases cannot be combined with anything, so they are the answer only if they outrank all addresses.
-    let order = |draft: &AnswerDraft| (draft.sets.is_empty(), draft.best_rank(), !draft.shuffled);
-    let best = (0..existing.len()).min_by_key(|position| order(&existing[*position].0))?;
-
-    let mut united = if existing[best].0.shuffled {
-        let listing = existing.extract_if(.., |(draft, _)| draft.shuffled).collect();
-        unite_records(listing)
-    } else {
-        existing.remove(best).0
-    };
-    united.outranked.extend(outranked);
-    united.note_outranked(existing.into_iter().flat_map(|(draft, _)| draft.sets).flatten());
-    Some(united)
-}
-
-/// Ranks the address or SRV records of several datacenters as one answer.
-fn unite_records(listing: Vec<(AnswerDraft, bool)>) -> AnswerDraft {
-    let records_max = listing.first().map_or(usize::MAX, |(draft, _)| draft.records_max);
-    // A client compares the SRV weights of all other datacenters with each other.
-    let scale = listing.iter().map(|(draft, _)| draft.weight_scale).max().unwrap_or(WeightScale::ONE);
-    let mut bundles = Vec::new();
-    for (position, (draft, is_local)) in listing.into_iter().enumerate() {
-        for mut bundle in draft.sets.into_iter().flatten() {
-            bundle.remoteness = if is_local { 0 } else { position + 1 };
-            if let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
-                // The ranks are counted again, and must not hide a duplicate until then.
-                *priority = 0;
-                if !is_local {
-                    *weight = scale.convert(*weight, draft.weight_scale);
-                }
-            }
-            bundles.push(bundle);
-        }
-    }
-
-    bundles.sort_by_key(|bundle| (bundle.rank(), bundle.remoteness));
-    let mut seen = BTreeSet::new();
-    bundles.retain(|bundle| seen.insert(bundle.answer.data.clone()));
-    AnswerDraft { records_max, ..AnswerDraft::ranked(bundles, DraftDependencies::Everything) }
-}
+#[cfg(test)]
+mod tests;
