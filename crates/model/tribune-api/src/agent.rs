@@ -128,8 +128,11 @@ pub struct ProvisionalSummary {
 impl MemberBody {
     /// Returns the provisional catalog that this member announces, if the member is alive.
     pub fn provisional_catalog(&self) -> Option<ProvisionalSummary> {
-        let status: ProvisionalStatus =
-            self.tags.get(ProvisionalStatus::TAG).filter(|_| self.status == 1)?.parse().ok()?;
+        let is_alive = self.status == 1;
+        if !is_alive {
+            return None;
+        }
+        let status: ProvisionalStatus = self.tags.get(ProvisionalStatus::TAG)?.parse().ok()?;
         let since = jiff::Timestamp::from_second(status.since.try_into().ok()?).ok()?;
         Some(ProvisionalSummary { since, differing_nodes: status.differing_nodes })
     }

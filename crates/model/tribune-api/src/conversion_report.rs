@@ -113,9 +113,10 @@ impl ConversionRow {
     /// Returns the reason with the examples, as one line.
     pub fn explanation(&self) -> String {
         let more = if self.count > self.examples.len() as u64 { ", …" } else { "" };
-        match self.examples.is_empty() {
-            true => self.reason.clone(),
-            false => format!("{}: {}{more}", self.reason, self.examples.join(", ")),
+        if self.examples.is_empty() {
+            self.reason.clone()
+        } else {
+            format!("{}: {}{more}", self.reason, self.examples.join(", "))
         }
     }
 }

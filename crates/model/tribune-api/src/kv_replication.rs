@@ -68,11 +68,14 @@ pub enum KvFreezeReason {
 impl KvCopyBody {
     /// Describes how current the keys are, such as `frozen, up to 5 min behind`.
     pub fn describe_state(&self) -> String {
-        let lag = match self.lag_seconds {
-            _ if !self.is_complete => "first copy incomplete".to_owned(),
-            None => "lag unknown without a leader".to_owned(),
-            Some(0) => "current".to_owned(),
-            Some(seconds) => format!("up to {} behind", format_seconds(seconds.try_into().unwrap_or(i64::MAX))),
+        let lag = if self.is_complete {
+            match self.lag_seconds {
+                None => "lag unknown without a leader".to_owned(),
+                Some(0) => "current".to_owned(),
+                Some(seconds) => format!("up to {} behind", format_seconds(seconds.try_into().unwrap_or(i64::MAX))),
+            }
+        } else {
+            "first copy incomplete".to_owned()
         };
         if self.failure.is_some() { format!("frozen, {lag}") } else { lag }
     }

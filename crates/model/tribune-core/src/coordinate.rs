@@ -101,10 +101,7 @@ impl Coordinate {
     fn apply_force(&mut self, force: f64, from: &Self, seed: u64) {
         let offset = difference(&self.vec, &from.vec);
         let length = magnitude(&offset);
-        let direction = match length > ZERO_THRESHOLD {
-            true => offset.map(|part| part / length),
-            false => random_direction(seed),
-        };
+        let direction = if length > ZERO_THRESHOLD { offset.map(|part| part / length) } else { random_direction(seed) };
         for (part, component) in self.vec.iter_mut().zip(direction) {
             *part += component * force;
         }

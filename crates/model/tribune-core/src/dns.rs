@@ -104,7 +104,7 @@ impl RemoteDnsTarget {
             DnsSubject::Service { name, .. } => LookupSubject::Service(FoldedName::new(name)),
             DnsSubject::Node(name) => LookupSubject::Node(FoldedName::new(name)),
             DnsSubject::Query(name) => {
-                let node = zone.node.clone().filter(|_| *datacenter == zone.datacenter);
+                let node = if *datacenter == zone.datacenter { zone.node.clone() } else { None };
                 LookupSubject::Query(FoldedName::new(name), QueryOrigin { node, client: Some(client) })
             }
             DnsSubject::Apex | DnsSubject::Address(_) | DnsSubject::Unsupported => return None,
@@ -133,8 +133,10 @@ pub fn resolve_from_slice(question: &DnsQuestion, view: View<'_>, zone: &Zone) -
 /// Returns the address of a reverse lookup.
 pub fn reverse_address(question: &DnsQuestion) -> Option<IpAddr> {
     let arpa = DomainName::from_labels([&b"arpa"[..]])?;
-    let is_name_query = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
-    subject::parse_reverse_labels(&question.name.labels_within(&arpa)?).filter(|_| is_name_query)
+    if !matches!(question.record_type, RecordType::PTR | RecordType::ANY) {
+        return None;
+    }
+    subject::parse_reverse_labels(&question.name.labels_within(&arpa)?)
 }
 
 /// Returns the topic that a client agent, which has no catalog, needs to answer `question` for the local datacenter.
@@ -149,7 +151,7 @@ pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
         RecordType::SOA | RecordType::NS => servers(),
         kind => {
             let target = parse_subject(&labels, kind)?;
-            target.subject.topic().filter(|_| target.location.is_local(&zone.datacenter))
+            if target.location.is_local(&zone.datacenter) { target.subject.topic() } else { None }
         }
     }
 }

@@ -168,7 +168,9 @@ impl EndpointRequest {
 
         let has_local_endpoints = datacenters.iter().any(|it| it.is_local && !it.endpoints.is_empty());
         let mut services = update.service_names.clone();
-        services.extend(criteria.filter(|_| has_local_endpoints).map(|criteria| SmolStr::new(&criteria.service)));
+        if has_local_endpoints {
+            services.extend(criteria.map(|criteria| SmolStr::new(&criteria.service)));
+        }
         let set = EndpointSet { version: 0, services, datacenters, denial: update.denial.clone() };
         let mut hasher = DefaultHasher::new();
         set.hash(&mut hasher);
@@ -187,7 +189,10 @@ impl EndpointRequest {
     ) -> DatacenterEndpoints {
         // A failover exhausts each datacenter before the next. `_all` combines those of one rank, if it knows them.
         let is_union = self.to_lookup().scope == LookupScope::Search(SearchScope::All);
-        let tier = found.outranked_by.filter(|_| is_union).unwrap_or(position);
+        let tier = match found.outranked_by {
+            Some(outranked_by) if is_union => outranked_by,
+            _ => position,
+        };
         let datacenter = found.datacenter.clone();
         let is_local = found.datacenter == self.datacenter;
         let mut selected =

@@ -24,8 +24,8 @@ impl ShareHolder {
     /// Returns the holder for a caller. Only a resolved token counts, because anyone can make up secrets.
     pub fn new(address: IpAddr, authority: &Authority) -> Self {
         let accessor = match authority {
-            Authority::Token(token) => token.accessor.as_ref().filter(|_| authority.secret().is_some()),
-            Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => None,
+            Authority::Token(token) if authority.secret().is_some() => token.accessor.as_ref(),
+            Authority::Token(_) | Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => None,
         };
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         Self { accessor_hash: accessor.map(|accessor| hasher.hash_one(accessor)), ..Self::anonymous(address) }

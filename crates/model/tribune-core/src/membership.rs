@@ -139,17 +139,18 @@ pub fn reconcile_members(
         }
     }
 
-    if unknown_nodes != UnknownNodes::Remove {
-        return Ok(commands);
-    }
-
-    let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
-    for node in view.nodes().filter(|node| !present.contains(&node.name().folded())) {
-        if has_liveness_check(&node) {
-            commands.push(deregister_node(node.name()));
-        }
+    if unknown_nodes == UnknownNodes::Remove {
+        commands.extend(deregister_unknown_nodes(members, view));
     }
     Ok(commands)
+}
+
+/// Returns the commands that remove the nodes of agents that are not among the members. External nodes have no
+/// liveness check, and stay.
+fn deregister_unknown_nodes(members: &[Member], view: View<'_>) -> Vec<Command> {
+    let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
+    let unknown = view.nodes().filter(|node| !present.contains(&node.name().folded()) && has_liveness_check(node));
+    unknown.map(|node| deregister_node(node.name())).collect()
 }
 
 /// The node with another name that has a member's id.
@@ -200,7 +201,7 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
         // Metadata and tagged addresses are written by the node itself; once it is registered they are left alone,
         // also if that happens before this command is applied.
         skip_node_update: same_node || known.is_none(),
-        service: service.filter(|_| !same_service),
+        service: if same_service { None } else { service },
         checks: if same_check { Vec::new() } else { vec![check] },
     })))
 }

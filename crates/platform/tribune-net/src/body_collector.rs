@@ -46,10 +46,7 @@ where
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    let within = |bytes: u64| match bytes > bytes_max as u64 {
-        true => Err(CollectError::TooLong(bytes)),
-        false => Ok(()),
-    };
+    let within = |bytes: u64| if bytes > bytes_max as u64 { Err(CollectError::TooLong(bytes)) } else { Ok(()) };
     within(body.size_hint().lower())?;
 
     let mut body = pin!(body);
@@ -142,17 +139,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_body_is_collected_within_its_limits() {
-        type Case = (&'static [&'static str], bool, Result<&'static str, CollectError<Infallible>>);
+        type Case = (ChunkedTestBody, Result<&'static str, CollectError<Infallible>>);
         let cases: [Case; 5] = [
-            (&[], false, Ok("")),
-            (&["abcd"], false, Ok("abcd")),
-            (&["a", "", "bc", "d"], false, Ok("abcd")),
-            (&["ab", "cde"], false, Err(CollectError::TooLong(5))),
-            (&["ab"], true, Err(CollectError::TimedOut)),
+            (ChunkedTestBody { left: &[], is_silent: false }, Ok("")),
+            (ChunkedTestBody { left: &["abcd"], is_silent: false }, Ok("abcd")),
+            (ChunkedTestBody { left: &["a", "", "bc", "d"], is_silent: false }, Ok("abcd")),
+            (ChunkedTestBody { left: &["ab", "cde"], is_silent: false }, Err(CollectError::TooLong(5))),
+            (ChunkedTestBody { left: &["ab"], is_silent: true }, Err(CollectError::TimedOut)),
         ];
 
-        for (left, is_silent, expected) in cases {
-            let collected = collect_body(ChunkedTestBody { left, is_silent }, 4, TIME_MAX).await;
+        for (body, expected) in cases {
+            let left = body.left;
+            let collected = collect_body(body, 4, TIME_MAX).await;
             assert_eq!(collected, expected.map(Bytes::from), "{left:?}");
         }
 

@@ -270,7 +270,10 @@ impl ConnectionLimiter {
     fn address_max(&self, client: IpAddr) -> usize {
         let limits = &self.0.limits;
         let is_limited = limits.loopback_limited || !client.to_canonical().is_loopback();
-        limits.per_client_max.filter(|_| is_limited).unwrap_or(usize::MAX)
+        match limits.per_client_max {
+            Some(max) if is_limited => max,
+            _ => usize::MAX,
+        }
     }
 }
 
@@ -341,7 +344,7 @@ fn find_evictable(open: &mut ShareTable<AdmittedConnection>, client: ShareHolder
         }
         open.mark_used(id);
     }
-    first_busy.filter(|_| takes_busy)
+    if takes_busy { first_busy } else { None }
 }
 
 #[cfg(test)]

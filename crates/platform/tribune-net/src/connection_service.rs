@@ -215,19 +215,16 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
                 Some(response) => response.map(|body| OutgoingBody::new(body, Arc::clone(&memory), in_flight)),
                 None => memory_exceeded(Arc::clone(&memory), in_flight, stream.as_mut()),
             };
-            if returns_id {
-                insert_request_id(response.headers_mut());
-            }
-            if RequestId::current().is_some() {
-                debug!(%client, status = response.status().as_u16(), "sending HTTP response");
-            }
+            trace_response(&mut response, client, returns_id);
             if wants_header_only {
                 response = without_body(response);
             }
             if let Some(stream) = stream {
                 // The request still counts, because the body of a streamed response may keep it.
                 let memory = memory.reserve(bytes + header_bytes(response.headers()));
-                let turn = turn.filter(|_| response.extensions().get::<SoleStream>().is_none());
+                if response.extensions().get::<SoleStream>().is_some() {
+                    turn = None;
+                }
                 let charge = ResponseCharge { memory, _stream: stream, _turn: turn };
                 hold_until_sent(&mut response, charge, wants_header_only);
             }
@@ -284,6 +281,16 @@ fn admit_response(
         return None;
     }
     Some(response)
+}
+
+/// Adds the request's ID to a response if the port returns IDs, and logs the response of a request that has one.
+fn trace_response(response: &mut OutgoingResponse, client: IpAddr, returns_id: bool) {
+    if returns_id {
+        insert_request_id(response.headers_mut());
+    }
+    if RequestId::current().is_some() {
+        debug!(%client, status = response.status().as_u16(), "sending HTTP response");
+    }
 }
 
 fn hold_until_sent(response: &mut OutgoingResponse, charge: ResponseCharge, is_head: bool) {

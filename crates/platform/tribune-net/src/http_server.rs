@@ -66,10 +66,11 @@ impl HttpServer {
             speaks_http2 = stream.speaks_http2() => speaks_http2?,
             () = closing.cancelled() => return Ok(()),
         };
-        let served = match speaks_http2 {
+        let served = if speaks_http2 {
             // Box this future to keep HTTP/1 connections, one per watcher, small.
-            true => Box::pin(self.serve_http2(stream, service, closing)).await,
-            false => LongPollService::new(service, self.is_long_poll).serve(&self.http1, stream, closing).await,
+            Box::pin(self.serve_http2(stream, service, closing)).await
+        } else {
+            LongPollService::new(service, self.is_long_poll).serve(&self.http1, stream, closing).await
         };
         served.map_err(io::Error::other)
     }

@@ -92,14 +92,15 @@ impl BindingRuleBody {
         };
         check(bind_type, &self.bind_name)?;
 
-        let template = PolicyTemplate::parse(&self.bind_name).filter(|_| bind_type == BindType::TemplatedPolicy);
-        match template.is_some_and(PolicyTemplate::needs_name) {
-            true if self.template_variable.is_empty() => {
+        let needs_name = bind_type == BindType::TemplatedPolicy
+            && PolicyTemplate::parse(&self.bind_name).is_some_and(PolicyTemplate::needs_name);
+        if needs_name {
+            if self.template_variable.is_empty() {
                 return Err(invalid(&format!("{} requires a Name in BindVars", self.bind_name)));
             }
-            true => check(BindType::Service, &self.template_variable)?,
-            false if self.template_variable.is_empty() => {}
-            false => return Err(invalid("BindVars are only valid for templated policies that take a name")),
+            check(BindType::Service, &self.template_variable)?;
+        } else if !self.template_variable.is_empty() {
+            return Err(invalid("BindVars are only valid for templated policies that take a name"));
         }
 
         Ok(BindingRule {

@@ -98,8 +98,9 @@ impl<'a> From<&RightsChange<'a>> for RightsChangeJson<'a> {
 fn changed_text(changed: &ChangedAccess) -> String {
     let Permission { resource, name, access } = &changed.permission;
     let rest = if changed.is_prefix { "…" } else { "" };
-    match resource.has_names() {
-        true => format!("{resource}:{} on \"{name}{rest}\"", access.as_str()),
-        false => format!("{resource}:{}", access.as_str()),
+    if resource.has_names() {
+        format!("{resource}:{} on \"{name}{rest}\"", access.as_str())
+    } else {
+        format!("{resource}:{}", access.as_str())
     }
 }

@@ -68,6 +68,12 @@ struct RuleReader {
     warnings: Vec<Diagnostic>,
 }
 
+/// The meaning of the name that starts a rule, such as `key_prefix`.
+struct RuleKind {
+    resource: Resource,
+    is_prefix: bool,
+}
+
 impl RuleReader {
     fn read(text: &str, source: &str) -> Result<Self, InvalidRules> {
         let format = if text.trim_start().starts_with('{') { ConfigFormat::Json } else { ConfigFormat::Hcl };
@@ -79,10 +85,10 @@ impl RuleReader {
         for (name, node) in parsed.value.block_entries().unwrap_or_default() {
             let kind = name.to_ascii_lowercase();
             match resource_of_kind(&kind) {
-                Some((resource, is_prefix)) if resource.has_names() => {
+                Some(RuleKind { resource, is_prefix }) if resource.has_names() => {
                     reader.read_names(&kind, resource, is_prefix, node)?;
                 }
-                Some((resource, _)) => {
+                Some(RuleKind { resource, .. }) => {
                     refuse_repeated(&mut values, &kind, node)?;
                     reader.read_value(resource, node)?;
                 }
@@ -97,10 +103,11 @@ impl RuleReader {
     }
 
     fn warn_of_kind(&mut self, kind: &str, node: &ConfigNode) {
+        if ENTERPRISE_KINDS.contains(&kind) {
+            self.warn(node, format!("{kind:?} is a Consul Enterprise feature and has no effect"));
+            return;
+        }
         let text = match nearest_name(kind, KINDS.into_iter()) {
-            _ if ENTERPRISE_KINDS.contains(&kind) => {
-                format!("{kind:?} is a Consul Enterprise feature and has no effect")
-            }
             Some(near) => format!("unknown name {kind:?} has no effect; did you mean {near:?}?"),
             None => format!("unknown name {kind:?} has no effect"),
         };
@@ -237,10 +244,10 @@ impl RuleReader {
 }
 
 /// Returns the resource of a rule kind and whether the kind matches by prefix.
-fn resource_of_kind(kind: &str) -> Option<(Resource, bool)> {
+fn resource_of_kind(kind: &str) -> Option<RuleKind> {
     let (name, is_prefix) = kind.strip_suffix("_prefix").map_or((kind, false), |name| (name, true));
     let resource = Resource::parse(name).filter(|resource| *resource != Resource::Intention)?;
-    (resource.has_names() || !is_prefix).then_some((resource, is_prefix))
+    (resource.has_names() || !is_prefix).then_some(RuleKind { resource, is_prefix })
 }
 
 /// Records a value. Rejects a duplicate because it would be ambiguous which one applies.

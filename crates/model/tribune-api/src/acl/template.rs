@@ -139,9 +139,10 @@ pub(super) fn write_rules(rules: &[Rule]) -> String {
         let kind = if rule.is_prefix { "_prefix" } else { "" };
 
         // Writing to a `String` cannot fail.
-        let _ = match resource.has_names() {
-            true => write!(text, "{resource}{kind} {:?} {{\n  policy = {level:?}\n", rule.name),
-            false => writeln!(text, "{resource} = {level:?}"),
+        let _ = if resource.has_names() {
+            write!(text, "{resource}{kind} {:?} {{\n  policy = {level:?}\n", rule.name)
+        } else {
+            writeln!(text, "{resource} = {level:?}")
         };
         if resource == Resource::Service
             && let Some(intention) = rules.iter().find(|other| is_intention_of(other, rule))

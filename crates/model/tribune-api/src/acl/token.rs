@@ -314,9 +314,10 @@ impl<'a> TokenJson<'a> {
     /// may write tokens. A secret that is stored as a hash is always hidden.
     pub fn from_stored(stored: &'a Versioned<AclObject>, acl: &'a AclTable, shows_secret: bool) -> Option<Self> {
         let AclObject::Token(token) = &stored.value else { return None };
+        let shown_secret = if shows_secret { token.secret.plaintext() } else { None };
         Some(Self {
             accessor: token.accessor.as_str(),
-            secret: token.secret.plaintext().filter(|_| shows_secret).map_or(HIDDEN, TokenSecret::expose_secret),
+            secret: shown_secret.map_or(HIDDEN, TokenSecret::expose_secret),
             description: &token.description,
             policies: AclLink::to_policies(&token.grants.policies, acl),
             roles: AclLink::to_roles(&token.roles, acl),

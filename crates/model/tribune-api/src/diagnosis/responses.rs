@@ -91,8 +91,8 @@ impl From<StatusResponses> for ClusterStatus {
         let hosts = responses.hosts.as_deref();
         let missing_hosts = missing_hosts(hosts.unwrap_or_default(), &members, critical.as_deref().unwrap_or_default());
         // Without the built-in CA, only some hosts are enrolled.
-        let unenrolled = hosts.filter(|_| responses.ca.is_some()).map(|hosts| unenrolled_members(hosts, &members));
-        let unenrolled_members = unenrolled.unwrap_or_default();
+        let enrolled = if responses.ca.is_some() { hosts } else { None };
+        let unenrolled_members = enrolled.map(|hosts| unenrolled_members(hosts, &members)).unwrap_or_default();
         members.retain(|member| !unenrolled_members.contains(&member.name));
         let invitations = responses.invitations;
         if let (Some(report), Some(critical), Some(kept)) = (&autopilot, &critical, &kept) {
@@ -111,7 +111,7 @@ impl From<StatusResponses> for ClusterStatus {
         let mut statuses = server_statuses(&members, autopilot.as_ref());
         statuses.extend(responses.listed_servers.into_iter().map(listed_server));
         // Without the leader's report, a server that this agent does not list may still be in Raft.
-        let departed = hosts.filter(|_| autopilot.is_some());
+        let departed = if autopilot.is_some() { hosts } else { None };
         let departed_servers = departed_servers(departed.unwrap_or_default(), &statuses, &missing_hosts);
         let quota = autopilot.as_ref().and_then(QuotaStatus::of);
         let (datacenters, federation_problems) = federation.map(|body| (body.datacenters, body.problems)).unzip();
@@ -325,7 +325,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             is_alive: is_alive(member),
             is_healthy: is_alive(member),
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
-            blocked_from: tag(member, WAN_BLOCKED_TAG).filter(|_| is_alive(member)).map(str::to_owned),
+            blocked_from: if is_alive(member) { tag(member, WAN_BLOCKED_TAG).map(str::to_owned) } else { None },
             reload_failed: tag(member, RELOAD_FAILED_TAG).is_some(),
             provisional: member.provisional_catalog(),
             is_read_replica: tag(member, "read_replica").is_some(),

@@ -117,7 +117,9 @@ fn group(mut problems: Vec<Problem>) -> Vec<Problem> {
     for run in problems.chunk_by(|one, other| key(one) == key(other)) {
         grouped.extend(run.iter().take(GROUP_MAX).cloned());
         let others: Vec<String> = run.iter().skip(GROUP_MAX).map(|problem| problem.subject.clone()).collect();
-        if let Some(last) = grouped.last_mut().filter(|_| !others.is_empty()) {
+        if !others.is_empty()
+            && let Some(last) = grouped.last_mut()
+        {
             last.what += &format!(" There are similar problems with {}.", list_names(others));
         }
     }
@@ -299,9 +301,10 @@ impl Diagnosis<'_> {
             server.name,
             format_age(catalog.since, self.now)
         );
-        let remedy = match server.vitals.disk_full {
-            true => "Free space on the servers' disks.",
-            false => "Start any stopped servers, and check the network between them.",
+        let remedy = if server.vitals.disk_full {
+            "Free space on the servers' disks."
+        } else {
+            "Start any stopped servers, and check the network between them."
         };
         let next = format!(
             "Agents keep that catalog up to date. {remedy} The server returns to the replicated catalog within 15 s \
@@ -557,10 +560,13 @@ fn remedy_for_lost_leader(status: &ClusterStatus, voters: usize) -> String {
 fn remedy_for_foreign_server(status: &ClusterStatus, name: &str, address: &str) -> String {
     let rejoin =
         format!("run `sudo tribune invite -server -replace={name}` on another server, and join {name} with it");
-    let then = match status.servers.iter().any(|server| server.name != name) {
-        true if status.has_leader => format!("Then {rejoin}"),
-        true => format!("Once there is a leader, {rejoin}"),
-        false => "Then restore the backup there with `sudo tribune init -restore=FILE -secret-file=FILE`".to_owned(),
+    let is_only_server = status.servers.iter().all(|server| server.name == name);
+    let then = if is_only_server {
+        "Then restore the backup there with `sudo tribune init -restore=FILE -secret-file=FILE`".to_owned()
+    } else if status.has_leader {
+        format!("Then {rejoin}")
+    } else {
+        format!("Once there is a leader, {rejoin}")
     };
     format!(
         "First run `sudo tribune status` on {address}. If that datacenter is in use, keep it: treat {name} as a lost \

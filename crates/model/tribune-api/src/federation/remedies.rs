@@ -142,7 +142,7 @@ impl FederationRemedies<'_> {
     }
 
     fn inviting_primary(&self) -> Option<&DatacenterName> {
-        self.primary.filter(|_| self.status.has_builtin_ca)
+        if self.status.has_builtin_ca { self.primary } else { None }
     }
 
     fn run_in(&self, command: &str, datacenter: &DatacenterName) -> String {

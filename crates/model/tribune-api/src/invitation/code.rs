@@ -162,7 +162,7 @@ impl InvitationCode {
 /// Returns the name if it is a lowercase DNS label.
 pub(super) fn parse_datacenter_name(name: &str) -> Option<DatacenterName> {
     let is_valid = is_label(name) && !name.bytes().any(|byte| byte.is_ascii_uppercase());
-    DatacenterName::new(name).ok().filter(|_| is_valid)
+    if is_valid { DatacenterName::new(name).ok() } else { None }
 }
 
 /// Returns whether `text` is a `host:port` to which another host can connect.

@@ -56,7 +56,7 @@ pub(super) fn next_step(
         .remove_departed()
         .or_else(|| planner.add_learner())
         .or_else(|| planner.remove_dead())
-        .or_else(|| planner.promote_learner().filter(|_| !planner.awaits_removal()))
+        .or_else(|| if planner.awaits_removal() { None } else { planner.promote_learner() })
         .or_else(|| planner.demote_read_replica())
 }
 
@@ -107,7 +107,10 @@ impl<'a> StepPlanner<'a> {
             !peer.voter && !reads_only && stable
         };
         let after = VoterCounts { all: self.votes.all + 1, healthy: self.votes.healthy + 1 };
-        let ready = self.other_peers().find(ready).filter(|_| self.votes.keeps_quorum_with(after))?;
+        let ready = self.other_peers().find(ready)?;
+        if !self.votes.keeps_quorum_with(after) {
+            return None;
+        }
         Some(AutopilotStep::Promote(ready.id.clone()))
     }
 

@@ -73,9 +73,10 @@ impl MaintenanceRequest {
 
     /// Returns the check that records this request for an agent.
     pub fn to_marked_check(&self) -> Check {
-        match self.enable {
-            true => self.spec.to_check(CheckKind::Maintenance, HealthStatus::Critical, ENABLE_MARKER.into()),
-            false => self.spec.to_check(CheckKind::Maintenance, HealthStatus::Passing, DISABLE_MARKER.into()),
+        if self.enable {
+            self.spec.to_check(CheckKind::Maintenance, HealthStatus::Critical, ENABLE_MARKER.into())
+        } else {
+            self.spec.to_check(CheckKind::Maintenance, HealthStatus::Passing, DISABLE_MARKER.into())
         }
     }
 

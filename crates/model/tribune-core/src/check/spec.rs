@@ -242,8 +242,10 @@ impl CheckSpec {
         let ttl = self.definition.ttl.is_some_and(|ttl| !ttl.is_zero());
         self.validate_thresholds()?;
 
+        if interval && ttl {
+            return Err(InvalidCheck::IntervalAndTtl);
+        }
         match probe {
-            _ if interval && ttl => Err(InvalidCheck::IntervalAndTtl),
             Some(_) if !interval => Err(InvalidCheck::MissingInterval),
             Some(_) if alias => Err(InvalidCheck::IntervalOnAlias),
             None if alias && ttl => Err(InvalidCheck::TtlOnAlias),

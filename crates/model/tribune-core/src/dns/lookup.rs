@@ -88,9 +88,10 @@ impl<'a> DnsLookup<'a> {
 
     /// Answers for a name without records: NXDOMAIN, unless its form allows names below it.
     pub(super) fn not_found(self, depends: DraftDependencies) -> AnswerDraft {
-        match self.zone.has_names_below(&self.question.name) {
-            true => self.empty_non_terminal(depends),
-            false => self.negative_answer(ResponseCode::NxDomain, depends),
+        if self.zone.has_names_below(&self.question.name) {
+            self.empty_non_terminal(depends)
+        } else {
+            self.negative_answer(ResponseCode::NxDomain, depends)
         }
     }
 
@@ -279,8 +280,9 @@ impl<'a> DnsLookup<'a> {
     /// Address and alias records of a host name, and the name at which this view can no longer follow them.
     fn resolve_alias(self, host: &DomainName, ttl: u32) -> (Vec<DnsRecord>, Option<DomainName>, DraftDependencies) {
         let no_more = DraftDependencies::Topics(Vec::new());
-        let Some(budget) = self.budget.filter(|_| self.zone.contains(host)) else {
-            return (Vec::new(), Some(host.clone()), no_more);
+        let budget = match self.budget {
+            Some(budget) if self.zone.contains(host) => budget,
+            _ => return (Vec::new(), Some(host.clone()), no_more),
         };
         if self.depth >= ALIAS_DEPTH_MAX || !budget.try_spend(1) {
             return (Vec::new(), None, no_more);

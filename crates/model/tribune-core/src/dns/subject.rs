@@ -57,9 +57,10 @@ pub(crate) struct LocatedSubject {
 }
 
 fn parse_datacenter_label(label: &str) -> LookupScope {
-    match label.eq_ignore_ascii_case(ALL_DATACENTERS) {
-        true => LookupScope::Search(SearchScope::All),
-        false => LookupScope::Datacenter(label.to_ascii_lowercase().into()),
+    if label.eq_ignore_ascii_case(ALL_DATACENTERS) {
+        LookupScope::Search(SearchScope::All)
+    } else {
+        LookupScope::Datacenter(label.to_ascii_lowercase().into())
     }
 }
 
@@ -248,9 +249,11 @@ pub(super) fn parse_reverse_labels(labels: &[&[u8]]) -> Option<IpAddr> {
             Some(IpAddr::V4(bytes.into()))
         }
         "ip6" if digits.len() == 32 => {
-            let one_digit = digits.iter().all(|digit| digit.len() == 1);
+            if digits.iter().any(|digit| digit.len() != 1) {
+                return None;
+            }
             let hex: String = digits.iter().rev().copied().collect();
-            let bits = u128_from_hex(&hex).filter(|_| one_digit)?;
+            let bits = u128_from_hex(&hex)?;
             Some(IpAddr::V6(Ipv6Addr::from_bits(bits)))
         }
         _ => None,

@@ -160,7 +160,8 @@ impl DatacenterEntry {
 
     /// Returns the owner named by `other` if it is another cluster in the same epoch. Only an operator can resolve that.
     pub fn conflicting_owner<'a>(&self, other: &'a Self) -> Option<&'a ClusterId> {
-        other.cluster.as_ref().filter(|_| self.rank() == other.rank() && !self.may_be_same_cluster(other))
+        let is_conflict = self.rank() == other.rank() && !self.may_be_same_cluster(other);
+        if is_conflict { other.cluster.as_ref() } else { None }
     }
 
     /// Returns whether the owner has this ID, or had it before a restore.
@@ -257,7 +258,9 @@ impl DatacenterEntry {
         // A second cluster must not avoid the conflict by marking its own entry.
         let claimed = &Self { is_hearsay: false, ..claimed.clone() };
         let is_abandoned = !self.is_hearsay && self.supersedes(claimed);
-        if let Some(owner) = self.cluster.as_ref().filter(|_| is_abandoned || !self.may_be_same_cluster(claimed)) {
+        if let Some(owner) = &self.cluster
+            && (is_abandoned || !self.may_be_same_cluster(claimed))
+        {
             if self.is_member() && self.open_until.is_none_or(|until| now > until) {
                 return Err(ClaimRejection::OwnedBy(owner.clone()));
             }

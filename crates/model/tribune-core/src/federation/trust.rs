@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::{SmolStr, StrExt as _};
 
 use super::{ClusterId, DecisionTerm, matches_cased_pattern};
@@ -32,7 +32,14 @@ pub enum DatacenterTrust {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restrictions {
     term: DecisionTerm,
-    versions: BTreeMap<SmolStr, (u64, bool)>,
+    versions: BTreeMap<SmolStr, PatternDecision>,
+}
+
+/// The latest decision about a pattern. The greater one wins a merge: the higher version, or else the restriction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PatternDecision {
+    version: u64,
+    is_restricted: bool,
 }
 
 impl Restrictions {
@@ -44,17 +51,17 @@ impl Restrictions {
 
     /// Returns the patterns that are in force, in order.
     pub fn patterns(&self) -> impl Iterator<Item = &SmolStr> {
-        self.versions.iter().filter(|(_, (_, is_restricted))| *is_restricted).map(|(pattern, _)| pattern)
+        self.versions.iter().filter(|(_, decision)| decision.is_restricted).map(|(pattern, _)| pattern)
     }
 
     /// Returns whether exactly this pattern is in force.
     pub fn contains(&self, pattern: &str) -> bool {
-        self.versions.get(pattern).is_some_and(|(_, is_restricted)| *is_restricted)
+        self.versions.get(pattern).is_some_and(|decision| decision.is_restricted)
     }
 
     /// Returns the version of the pattern that is exactly this name, or 0 if there is none.
     pub(crate) fn version(&self, name: &DatacenterName) -> u64 {
-        self.versions.get(name.as_str()).map_or(0, |(version, _)| *version)
+        self.versions.get(name.as_str()).map_or(0, |decision| decision.version)
     }
 
     /// Returns whether a pattern that is in force matches a name.
@@ -72,9 +79,9 @@ impl Restrictions {
     /// Puts a pattern in force or lifts it. Does nothing if it is invalid or there is no room for it.
     pub fn set(&mut self, pattern: &SmolStr, is_restricted: bool) {
         if self.contains(pattern) != is_restricted {
-            let version = self.versions.get(pattern).map_or(1, |(version, _)| version.saturating_add(1));
+            let version = self.versions.get(pattern).map_or(1, |decision| decision.version.saturating_add(1));
             self.term = self.term.deciding();
-            self.raise(pattern, (version, is_restricted));
+            self.raise(pattern, PatternDecision { version, is_restricted });
         }
     }
 
@@ -124,12 +131,26 @@ impl Restrictions {
         }
     }
 
-    fn raise(&mut self, pattern: &SmolStr, decision: (u64, bool)) {
+    fn raise(&mut self, pattern: &SmolStr, decision: PatternDecision) {
         if let Some(known) = self.versions.get_mut(pattern) {
             *known = decision.max(*known);
         } else if self.versions.len() < RESTRICTIONS_MAX && Self::is_valid_pattern(pattern) {
             self.versions.insert(pattern.clone(), decision);
         }
+    }
+}
+
+/// Logs, snapshots and messages hold a decision as a pair, without the names of its fields.
+impl Serialize for PatternDecision {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.version, self.is_restricted).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for PatternDecision {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (version, is_restricted) = Deserialize::deserialize(deserializer)?;
+        Ok(Self { version, is_restricted })
     }
 }
 
@@ -147,23 +168,27 @@ impl fmt::Display for DatacenterTrust {
 mod tests {
     use super::*;
 
-    fn shops(decision: (u64, bool)) -> Restrictions {
+    fn shops(version: u64, is_restricted: bool) -> Restrictions {
+        let decision = PatternDecision { version, is_restricted };
         Restrictions { versions: [("shop-*".into(), decision)].into(), ..Restrictions::default() }
     }
 
     #[test]
     fn the_higher_version_wins_and_a_tie_restricts() {
         let shop = DatacenterName::new("shop-1").unwrap();
-        for (one, other, expected) in
-            [((1, true), (2, false), false), ((3, true), (2, false), true), ((2, true), (2, false), true)]
-        {
-            for (mut merged, offered) in [(shops(one), shops(other)), (shops(other), shops(one))] {
-                merged.merge(&offered);
+        let cases = [
+            (shops(1, true), shops(2, false), false),
+            (shops(3, true), shops(2, false), true),
+            (shops(2, true), shops(2, false), true),
+        ];
+        for (one, other, expected) in cases {
+            for (mut merged, offered) in [(one.clone(), &other), (other.clone(), &one)] {
+                merged.merge(offered);
                 assert_eq!(merged.covers(&shop), expected, "{one:?} {other:?}");
             }
         }
 
-        let mut exhausted = shops((u64::MAX, false));
+        let mut exhausted = shops(u64::MAX, false);
         exhausted.set(&"shop-*".into(), true);
         assert!(exhausted.covers(&shop));
     }
@@ -171,14 +196,14 @@ mod tests {
     #[test]
     fn the_primary_replaces_all_other_restrictions_for_good() {
         let log = ClusterId("primary".into());
-        let earlier = shops((u64::MAX, true));
+        let earlier = shops(u64::MAX, true);
         let mut known = earlier.clone();
-        known.follow(&shops((2, false)), &log);
+        known.follow(&shops(2, false), &log);
         known.set(&"local".into(), true);
-        known.follow(&shops((2, false)), &log);
+        known.follow(&shops(2, false), &log);
 
         // Neither a lagging server of either datacenter nor a restore brings them back.
-        known.follow(&shops((1, true)), &log);
+        known.follow(&shops(1, true), &log);
         known.merge(&earlier);
         known.merge_archived(&earlier);
         assert_eq!(known.patterns().next(), None);
@@ -189,7 +214,8 @@ mod tests {
         let invalid = [String::new(), "A".to_owned(), "a".repeat(NAME_BYTES_MAX + 1)];
         let patterns = (0..=RESTRICTIONS_MAX).map(|number| format!("dc{number}")).chain(invalid);
         let mut merged = Restrictions::default();
-        let versions = patterns.map(|pattern| (pattern.into(), (1, true))).collect();
+        let decision = PatternDecision { version: 1, is_restricted: true };
+        let versions = patterns.map(|pattern| (pattern.into(), decision)).collect();
         merged.merge(&Restrictions { versions, ..Restrictions::default() });
         assert_eq!(merged.patterns().filter(|pattern| pattern.starts_with("dc")).count(), RESTRICTIONS_MAX);
     }

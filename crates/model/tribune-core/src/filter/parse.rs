@@ -124,32 +124,32 @@ impl<'a> FilterParser<'a> {
         let Operand::Selector(selector, _) = operand else {
             return Err(self.expected("\"in\" or \"not in\" after a value"));
         };
-        let (test, negated) = self.parse_operator(negated)?;
-        Ok(FieldMatch { selector, operator: test, negated })
+        self.parse_operator(selector, negated)
     }
 
-    fn parse_operator(&mut self, negated: bool) -> Result<(MatchOperator, bool), FilterSyntaxError> {
+    /// Parses the rest of a comparison that starts with `selector`.
+    fn parse_operator(&mut self, selector: FieldSelector, negated: bool) -> Result<FieldMatch, FilterSyntaxError> {
         if self.take_word("contains") {
-            return Ok((MatchOperator::Contains(self.parse_value()?), negated));
+            return Ok(FieldMatch { selector, operator: MatchOperator::Contains(self.parse_value()?), negated });
         }
         if self.take_word("matches") {
-            return Ok((MatchOperator::Matches(self.parse_value()?), negated));
+            return Ok(FieldMatch { selector, operator: MatchOperator::Matches(self.parse_value()?), negated });
         }
         if negated {
             return Err(self.expected("\"in\", \"contains\" or \"matches\" after \"not\""));
         }
 
         if self.take_sign("==") {
-            return Ok((MatchOperator::Equals(self.parse_value()?), false));
+            return Ok(FieldMatch { selector, operator: MatchOperator::Equals(self.parse_value()?), negated: false });
         }
         if self.take_sign("!=") {
-            return Ok((MatchOperator::Equals(self.parse_value()?), true));
+            return Ok(FieldMatch { selector, operator: MatchOperator::Equals(self.parse_value()?), negated: true });
         }
 
         if self.take_word("is") {
             let negated = self.take_word("not");
             return if self.take_word("empty") {
-                Ok((MatchOperator::Empty, negated))
+                Ok(FieldMatch { selector, operator: MatchOperator::Empty, negated })
             } else {
                 Err(self.expected("\"empty\""))
             };

@@ -101,9 +101,11 @@ impl LookupPlan {
         remote: Option<&dyn RemoteCatalogs>,
     ) -> Result<Self, UnknownGroup> {
         let FoundRecords { state, datacenter: own, .. } = &local;
-        let order_of = |group: Option<&SamenessGroup>| match group.filter(|_| service.as_str() != SERVER_SERVICE) {
-            Some(group) => group.failover_order(state, own, &trusted_datacenters(remote)),
-            None => vec![own.clone()],
+        let order_of = |group: Option<&SamenessGroup>| match group {
+            Some(group) if service.as_str() != SERVER_SERVICE => {
+                group.failover_order(state, own, &trusted_datacenters(remote))
+            }
+            _ => vec![own.clone()],
         };
         let order = match scope {
             LookupScope::Default => {
@@ -216,10 +218,12 @@ impl LookupPlan {
     pub fn peek(&self, remote: Option<&dyn RemoteCatalogs>, matches: RecordMatcher<'_>) -> Option<FederatedRecords> {
         let mut records = FederatedRecords::default();
         for name in &self.order {
-            let found = match remote {
-                _ if *name == self.local.datacenter => Some(self.local.clone()),
-                Some(remote) => remote.cached_service(name, &self.service, &self.local.authority)?.ok(),
-                None => None,
+            let found = if *name == self.local.datacenter {
+                Some(self.local.clone())
+            } else if let Some(remote) = remote {
+                remote.cached_service(name, &self.service, &self.local.authority)?.ok()
+            } else {
+                None
             };
             if self.add(&mut records, name, found, matches) {
                 break;
@@ -240,9 +244,11 @@ impl LookupPlan {
         let mut reads = FuturesOrdered::new();
         for name in &self.order {
             reads.push_back(async move {
-                let found = match remote.filter(|_| *name != self.local.datacenter) {
-                    Some(remote) => remote.read_service(name, &self.service, &self.local.authority).await.ok(),
-                    None => Some(self.local.clone()),
+                let found = match remote {
+                    Some(remote) if *name != self.local.datacenter => {
+                        remote.read_service(name, &self.service, &self.local.authority).await.ok()
+                    }
+                    _ => Some(self.local.clone()),
                 };
                 (name, found)
             });

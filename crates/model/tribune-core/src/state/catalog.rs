@@ -113,15 +113,13 @@ impl<'a> StateChange<'a> {
 
     fn put_node(&mut self, node: &Node) {
         let key = node.name.folded();
-        let old = self.state.nodes.get(&key);
-        let has_its_id = || node.id.is_empty() || self.state.node_ids.get(&FoldedName::new(&node.id)) == Some(&key);
         // Every registration of an instance or a check repeats its node.
-        if old.is_some_and(|old| old.node.value == *node) && has_its_id() {
+        if self.is_node_unchanged(node, &key) {
             return;
         }
 
         let mut node = node.clone();
-        if let Some(old) = old
+        if let Some(old) = self.state.nodes.get(&key)
             && node.id.is_empty()
         {
             node.id = old.node.value.id.clone();
@@ -156,6 +154,12 @@ impl<'a> StateChange<'a> {
 
         self.touched.extend([Topic::Nodes, Topic::Node(key.clone())]);
         self.state.nodes.insert(key, Arc::new(entry));
+    }
+
+    /// Returns whether exactly this node is stored under `key`, and its ID, if it has one, leads to it.
+    fn is_node_unchanged(&self, node: &Node, key: &FoldedName) -> bool {
+        let has_its_id = || node.id.is_empty() || self.state.node_ids.get(&FoldedName::new(&node.id)) == Some(key);
+        self.state.nodes.get(key).is_some_and(|old| old.node.value == *node) && has_its_id()
     }
 
     /// Keeps ids unique: when a node registers under another name, the record with the old name is removed.

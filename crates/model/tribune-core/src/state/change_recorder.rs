@@ -100,10 +100,12 @@ impl ChangeRecorder {
     pub(super) fn record_put_check(&mut self, node: &NodeRow, old: Option<&Check>, new: &Check) {
         let owner = |check: &Check| check.service_id.as_ref().map(InstanceId::folded);
         let has_same_owner = old.is_some_and(|old| owner(old) == owner(new));
-        if let Some(old) = old.filter(|_| !has_same_owner) {
+        if let Some(old) = old
+            && !has_same_owner
+        {
             self.record_check(node, old, Some(old.status), None);
         }
-        let from = old.filter(|_| has_same_owner).map(|old| old.status);
+        let from = if has_same_owner { old.map(|old| old.status) } else { None };
         if from != Some(new.status) {
             self.record_check(node, new, from, Some(new.status));
         }
@@ -151,7 +153,10 @@ impl ChangeRecorder {
 
     /// Records a configuration entry, unless it is unchanged.
     pub(super) fn record_config(&mut self, old: Option<&ConfigEntry>, new: Option<&ConfigEntry>) {
-        let Some(entry) = new.or(old).filter(|_| old != new) else { return };
+        if old == new {
+            return;
+        }
+        let Some(entry) = new.or(old) else { return };
         let definition = |entry: &ConfigEntry| ChangedValue::from(&KvValue::from(entry.definition_text().into_bytes()));
         self.record(|| Change::Config {
             object: entry.kind().as_str().into(),

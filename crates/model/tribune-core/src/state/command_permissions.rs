@@ -178,7 +178,9 @@ impl CommandAuthorizer<'_> {
     fn put_service(&self, on: Option<&NodeRow>, service: &ServiceInstance) -> PermissionResult {
         self.write(Resource::Service, service.name.as_str())?;
         // The leader treats a node with this instance as a server.
-        if let Some(on) = on.filter(|_| service.id.folded().as_str() == SERVER_INSTANCE) {
+        if let Some(on) = on
+            && service.id.folded().as_str() == SERVER_INSTANCE
+        {
             self.write(Resource::Node, on.node.value.name.as_str())?;
         }
 

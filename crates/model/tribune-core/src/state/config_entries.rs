@@ -87,7 +87,9 @@ impl StateChange<'_> {
         match new {
             Some(entry) => {
                 let default = self.state.default_failover_group().filter(|group| Some(*group) != old);
-                if let Some(taken) = default.filter(|_| is_default_group(entry)) {
+                if let Some(taken) = default
+                    && is_default_group(entry)
+                {
                     return Err(ConfigRefusal::DefaultTaken(taken.value.name.clone()));
                 }
                 if old.is_none() && self.state.config.entries.len() >= CONFIG_ENTRIES_MAX {

@@ -103,16 +103,7 @@ impl FederationTable {
     pub(super) fn take_over_from(&mut self, old: &Self, index: Index) {
         let archived = std::mem::replace(&mut self.datacenters, old.datacenters.clone());
         self.inviter = old.inviter.clone();
-        // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
-        let is_own = |name: &DatacenterName| old.identity.as_ref().is_some_and(|it| it.datacenter == *name);
-        for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
-            self.edit_entry(&ban.name, |entry| {
-                if entry.term.accepts_archived(&ban.term) {
-                    let term = entry.term.clone();
-                    entry.merge(&DatacenterEntry { term, ..ban.clone() });
-                }
-            });
-        }
+        self.merge_archived_bans(&archived, old);
         let archived_restrictions = std::mem::replace(&mut self.restrictions, old.restrictions.clone());
         Arc::make_mut(&mut self.restrictions).merge_archived(&archived_restrictions);
 
@@ -133,6 +124,20 @@ impl FederationTable {
 
         if self.index.max(old.index) > Index(0) {
             self.index = index;
+        }
+    }
+
+    /// Adds the bans of an archived directory, except that of the running datacenter `old` itself. Bans have no
+    /// addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
+    fn merge_archived_bans(&mut self, archived: &PersistentMap<DatacenterName, DatacenterEntry>, old: &Self) {
+        let is_own = |name: &DatacenterName| old.identity.as_ref().is_some_and(|it| it.datacenter == *name);
+        for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
+            self.edit_entry(&ban.name, |entry| {
+                if entry.term.accepts_archived(&ban.term) {
+                    let term = entry.term.clone();
+                    entry.merge(&DatacenterEntry { term, ..ban.clone() });
+                }
+            });
         }
     }
 

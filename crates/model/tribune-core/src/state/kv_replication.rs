@@ -201,28 +201,8 @@ impl State {
         page: &KvCopyPage,
         at: Timestamp,
     ) -> Result<(), KvCopyFailure> {
-        let prefix = &copy.subscription.prefix;
-        if page.origin != copy.subscription.origin {
-            return Err(KvCopyFailure::OtherOrigin);
-        }
-        let mut named = page.changes.iter().map(|(key, _)| key).chain(&page.after).chain(&page.until);
-        if !named.all(|key| key.as_str().starts_with(prefix.as_str()))
-            || !page.changes.is_sorted_by(|(one, _), (next, _)| one < next)
-        {
-            return Err(KvCopyFailure::InvalidPage);
-        }
-
-        let mut changes = page.changes.clone();
-        if page.is_listing {
-            let after = page.after.as_ref();
-            let until = page.until.as_ref();
-            let visible = keys_in(&self.keys.entries, prefix, after, until).map(|(key, _)| key);
-            for key in visible.chain(keys_in(staged, prefix, after, until).map(|(key, _)| key)) {
-                if page.changes.binary_search_by(|(listed, _)| listed.cmp(key)).is_err() {
-                    changes.push((key.clone(), None));
-                }
-            }
-        }
+        check_page(page, &copy.subscription)?;
+        let changes = self.changes_in_page(page, &copy.subscription.prefix, staged);
 
         let mut bytes = copy.bytes;
         for (key, value) in changes {
@@ -243,13 +223,41 @@ impl State {
             return Err(KvCopyFailure::TooLarge);
         }
 
+        copy.bytes = bytes;
+        self.record_staged_page(copy, staged, page, at);
+        Ok(())
+    }
+
+    /// Returns the changes of a page. A listing also deletes the visible and staged keys in its range that it omits.
+    fn changes_in_page(
+        &self,
+        page: &KvCopyPage,
+        prefix: &KvKey,
+        staged: &StagedChanges,
+    ) -> Vec<(KvKey, Option<KvCopiedValue>)> {
+        let mut changes = page.changes.clone();
+        if page.is_listing {
+            let after = page.after.as_ref();
+            let until = page.until.as_ref();
+            let visible = keys_in(&self.keys.entries, prefix, after, until).map(|(key, _)| key);
+            for key in visible.chain(keys_in(staged, prefix, after, until).map(|(key, _)| key)) {
+                if page.changes.binary_search_by(|(listed, _)| listed.cmp(key)).is_err() {
+                    changes.push((key.clone(), None));
+                }
+            }
+        }
+        changes
+    }
+
+    /// Updates the session keys and the progress of a copy, once the changes of a page are staged.
+    fn record_staged_page(&self, copy: &mut KvCopy, staged: &StagedChanges, page: &KvCopyPage, at: Timestamp) {
+        let prefix = &copy.subscription.prefix;
         for key in &page.session_keys {
             let exists = staged.get(key).map_or_else(|| self.keys.entries.contains_key(key), Option::is_some);
             if exists && key.as_str().starts_with(prefix.as_str()) {
                 copy.session_keys.insert(key.clone());
             }
         }
-        copy.bytes = bytes;
         copy.revision = self.index;
         copy.position = page.next.clone();
         copy.is_staging = !page.is_complete();
@@ -259,7 +267,6 @@ impl State {
                 copy.session_keys.remove(deleted);
             }
         }
-        Ok(())
     }
 }
 
@@ -313,6 +320,21 @@ fn copy_records(copy: &KvCopy) -> Vec<KvReplicationRecord> {
         records.push(with(part.iter().cloned().collect()));
     }
     records
+}
+
+/// Refuses a page that has another origin, names a key outside the prefix, or is not strictly sorted.
+fn check_page(page: &KvCopyPage, subscription: &KvSubscription) -> Result<(), KvCopyFailure> {
+    let prefix = &subscription.prefix;
+    if page.origin != subscription.origin {
+        return Err(KvCopyFailure::OtherOrigin);
+    }
+    let mut named = page.changes.iter().map(|(key, _)| key).chain(&page.after).chain(&page.until);
+    if !named.all(|key| key.as_str().starts_with(prefix.as_str()))
+        || !page.changes.is_sorted_by(|(one, _), (next, _)| one < next)
+    {
+        return Err(KvCopyFailure::InvalidPage);
+    }
+    Ok(())
 }
 
 fn copied_value(entry: &KvEntry) -> KvCopiedValue {

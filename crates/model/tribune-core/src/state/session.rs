@@ -137,9 +137,10 @@ impl SessionTable {
 
     pub(super) fn set_session_index(&mut self, id: &SessionId, index: Index) {
         let key = FoldedName::new(id.as_str());
-        match self.by_id.contains_key(id) {
-            true => self.tombstones.forget(&key),
-            false => drop(self.tombstones.add(key, index)),
+        if self.by_id.contains_key(id) {
+            self.tombstones.forget(&key);
+        } else {
+            self.tombstones.add(key, index);
         }
     }
 

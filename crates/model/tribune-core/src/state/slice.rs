@@ -74,10 +74,14 @@ impl View<'_> {
             Some(node.value.name.folded())
         };
         let mut nodes: BTreeSet<FoldedName> = records.iter().filter_map(named).collect();
-        match origin.client.filter(|_| query.near == NEAR_CLIENT && !nodes.contains(&near.node)) {
+        if let Some(client) = origin.client
+            && query.near == NEAR_CLIENT
+            && !nodes.contains(&near.node)
+        {
             // The caller chooses the address, so it gets no more of that node than the order needs.
-            Some(client) => records.extend(client_placeholder(client, near.coordinate).into_iter().flatten()),
-            None => drop(nodes.insert(near.node)),
+            records.extend(client_placeholder(client, near.coordinate).into_iter().flatten());
+        } else {
+            nodes.insert(near.node);
         }
 
         records.extend(nodes.iter().filter_map(|key| self.state().coordinate_record(key)));

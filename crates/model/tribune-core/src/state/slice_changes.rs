@@ -189,7 +189,7 @@ impl<'a> SliceScope<'a> {
     /// Returns the position of a subscriber that has the current slice.
     fn position(&self) -> SlicePosition {
         let state = self.view.state();
-        let node_exports = self.exports.filter(|_| *self.topic == Topic::Nodes);
+        let node_exports = if *self.topic == Topic::Nodes { self.exports } else { None };
         // An instance can make its node visible without changing it.
         let watched = if node_exports.is_some() { Topic::Catalog } else { self.topic.clone() };
         // The index of the subscriber's rights is left out. It may be from another log, and would then mask a change.

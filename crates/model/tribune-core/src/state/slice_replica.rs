@@ -65,18 +65,23 @@ impl SliceReplica {
         if records.iter().any(SnapshotRecord::has_excessive_index) {
             return Err(SliceError::ExcessiveIndex);
         }
-        let Some(position) = position.filter(|_| is_sent_in_part(topic)) else {
-            let state = Arc::new(State::from_records(records)?);
-            return Ok(Self { state, position: None, is_complete: is_complete && is_reset });
+        let position = match position {
+            Some(position) if is_sent_in_part(topic) => position,
+            _ => {
+                let state = Arc::new(State::from_records(records)?);
+                return Ok(Self { state, position: None, is_complete: is_complete && is_reset });
+            }
         };
         if records.iter().any(|record| is_foreign(record, topic)) {
             return Err(SliceError::ForeignRecord);
         }
 
-        let mut state = match &self.position {
-            _ if is_reset => State { journal: ChangeJournal::starting_at(position.index), ..State::default() },
-            Some(known) if known.lineage == position.lineage => State::clone(&self.state),
-            Some(_) | None => return Err(SliceError::Diverged),
+        let mut state = if is_reset {
+            State { journal: ChangeJournal::starting_at(position.index), ..State::default() }
+        } else if self.position.as_ref().is_some_and(|known| known.lineage == position.lineage) {
+            State::clone(&self.state)
+        } else {
+            return Err(SliceError::Diverged);
         };
         let topic_index = records.iter().rev().find_map(|record| {
             let SnapshotRecord::Topic(indexed, index) = record else { return None };
@@ -181,14 +186,14 @@ impl State {
     fn remove_replicated(&mut self, topic: &Topic, index: Index, name: RecordName) {
         let (key, id) = name.key();
         if let Some(node) = self.nodes.get(&key).map(|row| row.node.value.name.clone()) {
-            match id.filter(|_| *topic != Topic::Nodes) {
-                Some(id) => {
+            match id {
+                Some(id) if *topic != Topic::Nodes => {
                     if let Some(old) = self.take_replicated_instance(&key, &id) {
                         self.journal.record(index, RecordName::of_instance(&node, &old));
                     }
                     self.remove_unused_node(topic, &key);
                 }
-                None => {
+                _ => {
                     self.journal.record(index, RecordName::of_node(&node));
                     self.remove_empty_node(&key);
                 }

@@ -106,9 +106,10 @@ impl<K: Clone + Ord + Borrow<str>> Tombstones<K> {
         if self.indexes.insert(key, index).is_none() {
             self.bytes += bytes;
         }
-        match self.indexes.len() > TOMBSTONES_MAX || self.bytes > TOMBSTONE_BYTES_MAX {
-            true => self.merge_older_half(),
-            false => Vec::new(),
+        if self.indexes.len() > TOMBSTONES_MAX || self.bytes > TOMBSTONE_BYTES_MAX {
+            self.merge_older_half()
+        } else {
+            Vec::new()
         }
     }
 

@@ -260,7 +260,10 @@ impl StateChange<'_> {
             CatalogItem::Service(node, _) | CatalogItem::Check(node, _) => node.folded(),
         };
         let can_read_node = self.reader.may_read_node(&self.state.nodes.get(&node)?.node.value.name);
-        let (_, found) = self.stored_item(item).filter(|_| can_read_node)?;
+        if !can_read_node {
+            return None;
+        }
+        let (_, found) = self.stored_item(item)?;
         found.is_visible_to(self.reader).then_some(found)
     }
 

@@ -93,7 +93,7 @@ impl<'a> View<'a> {
 
     /// Returns `is_visible`, recording an omission if it is false.
     pub fn shows(self, is_visible: bool) -> bool {
-        if let Some(omission) = self.omission.filter(|_| !is_visible) {
+        if !is_visible && let Some(omission) = self.omission {
             omission.store(true, Ordering::Relaxed);
         }
         is_visible
@@ -146,7 +146,10 @@ impl<'a> View<'a> {
     pub fn node_by_id_prefix(self, prefix: &str) -> Option<NodeView<'a>> {
         let prefix = FoldedName::new(prefix);
         let mut candidates = self.state.nodes_by_id_prefix(&prefix);
-        let only = candidates.next().filter(|_| candidates.next().is_none())?;
+        let only = candidates.next()?;
+        if candidates.next().is_some() {
+            return None;
+        }
         self.node(only.node.value.name.as_str())
     }
 

@@ -394,9 +394,10 @@ impl Balancer {
         let request = routed.request;
         // Another server would compare a lost catalog's index with its own, and keep the caller waiting on old data.
         let is_orphaned = request.is_stale_discovery && self.transport.affinity.lock().was_lost_since(request.started);
-        let current = match is_orphaned {
-            true => Cow::Owned((request.with_wait)(&request.request, Duration::ZERO)),
-            false => request.current(),
+        let current = if is_orphaned {
+            Cow::Owned((request.with_wait)(&request.request, Duration::ZERO))
+        } else {
+            request.current()
         };
         if request.kind == RequestKind::Write && !self.transport.is_wan {
             self.transport.health.lock().note_write(endpoint, Instant::now());

@@ -94,10 +94,10 @@ impl ConnectionPool {
         let material = self.connector.material();
         let mut connections = self.connections.lock();
         if let Some(pooled) = connections.get(to) {
-            match pooled.is_usable(material.as_ref()) {
-                true => return Ok(Arc::clone(pooled)),
-                false => pooled.close(),
+            if pooled.is_usable(material.as_ref()) {
+                return Ok(Arc::clone(pooled));
             }
+            pooled.close();
         }
 
         let max = self.connector.config.connections_max;

@@ -115,6 +115,13 @@ struct EndpointScore {
     last_wanted: Instant,
 }
 
+/// The part of a node's rank that counts before its cost. Lower is better, and the first field counts most.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EndpointTier {
+    lacks_leader: bool,
+    is_last_resort: bool,
+}
+
 impl EndpointScore {
     fn new(now: Instant) -> Self {
         Self {
@@ -167,12 +174,15 @@ impl EndpointHealth {
             }
         }
 
-        let mut ready: Vec<((bool, bool), f64, &NodeEndpoint)> = candidates
+        let mut ready: Vec<(EndpointTier, f64, &NodeEndpoint)> = candidates
             .iter()
             .filter(|candidate| !self.is_ejected(&candidate.endpoint, now))
             .map(|candidate| {
                 let endpoint = &candidate.endpoint;
-                let tier = (self.lacks_leader(endpoint, now), candidate.is_last_resort);
+                let tier = EndpointTier {
+                    lacks_leader: self.lacks_leader(endpoint, now),
+                    is_last_resort: candidate.is_last_resort,
+                };
                 (tier, self.cost(candidate, now, salt), endpoint)
             })
             .collect();
@@ -386,7 +396,7 @@ impl EndpointHealth {
     pub(crate) fn next_probe(&mut self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> Option<Instant> {
         let score = self.scores.get_mut(endpoint)?;
         let is_wanted = now.saturating_duration_since(score.last_wanted) <= span;
-        let next = score.ejected_until.filter(|_| is_wanted);
+        let next = if is_wanted { score.ejected_until } else { None };
         score.is_probed = next.is_some();
         next
     }

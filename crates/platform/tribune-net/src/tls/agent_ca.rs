@@ -209,13 +209,21 @@ pub struct CertificateNamePolicy {
 
 impl CertificateNamePolicy {
     fn allows(&self, name: &str) -> bool {
-        if let Ok(address) = name.parse::<IpAddr>().map(|address| address.to_canonical()) {
-            let is_other = |other: &String| other.parse::<IpAddr>().is_ok_and(|other| other.to_canonical() == address);
-            let is_own = self.source.is_some_and(|source| source.to_canonical() == address);
-            let is_free = self.reserved.as_ref().is_some_and(|reserved| !reserved.iter().any(is_other));
-            return is_own || address == std::net::Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST || is_free;
+        match name.parse::<IpAddr>() {
+            Ok(address) => self.allows_address(address.to_canonical()),
+            Err(_) => self.allows_dns_name(name),
         }
+    }
 
+    /// `address` must be in canonical form.
+    fn allows_address(&self, address: IpAddr) -> bool {
+        let is_other = |other: &String| other.parse::<IpAddr>().is_ok_and(|other| other.to_canonical() == address);
+        let is_own = self.source.is_some_and(|source| source.to_canonical() == address);
+        let is_free = self.reserved.as_ref().is_some_and(|reserved| !reserved.iter().any(is_other));
+        is_own || address == std::net::Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST || is_free
+    }
+
+    fn allows_dns_name(&self, name: &str) -> bool {
         let name = normalize_name(name);
         // Wildcards are not valid DNS names.
         if DnsName::try_from(name.as_str()).is_err() || name.ends_with('.') {

@@ -158,6 +158,13 @@ pub(crate) struct TrustedCa {
     valid_until: SystemTime,
 }
 
+/// The validity period of a certificate, and whether it is a CA.
+struct CertificateFacts {
+    valid_from: SystemTime,
+    valid_until: SystemTime,
+    is_authority: bool,
+}
+
 impl TlsCredentials {
     /// Loads the files. `domain` is the suffix of names in certificates (`server.<dc>.<domain>`).
     pub fn load(files: &TlsFiles, domain: &str) -> Result<Self, TlsError> {
@@ -250,7 +257,7 @@ impl TlsCredentials {
     /// changed, they close gracefully, because the previous one is about to be withdrawn.
     pub(crate) fn replace_issued(&self, own: CertifiedKey) -> Result<(), TlsError> {
         let source = PemSource::received("the server-issued certificate");
-        let (from, until, _) = parse_certificate(&source, &own.cert[0])?;
+        let CertificateFacts { valid_from, valid_until, .. } = parse_certificate(&source, &own.cert[0])?;
         let _changing = self.0.changing.lock();
         let current = self.0.current.load();
         let has_new_issuer = current.own_certificate.as_ref().is_some_and(|old| issuer_name(old) != issuer_name(&own));
@@ -258,7 +265,7 @@ impl TlsCredentials {
             authorities: current.authorities.clone(),
             own_certificate: Some(Arc::new(own)),
             is_issued: true,
-            validity: Some((from, until)),
+            validity: Some((valid_from, valid_until)),
             min_version: current.min_version,
         };
         if has_new_issuer {
@@ -417,11 +424,15 @@ impl CertificateMaterial {
             authorities.extend(read.filter(|authority| seen.insert(authority.certificate.to_vec())));
         }
 
-        if let (Some(bundle), true) = (bundles.first(), authorities.is_empty()) {
+        if let Some(bundle) = bundles.first()
+            && authorities.is_empty()
+        {
             return Err(bundle.error("contains no CA certificate: specify the CA's certificate"));
         }
         // A bundle may contain unusable CAs that no peer needs.
-        if let Some(bundle) = bundles.first().filter(|_| authorities.iter().all(|it| uses_p521(&it.certificate))) {
+        if let Some(bundle) = bundles.first()
+            && authorities.iter().all(|it| uses_p521(&it.certificate))
+        {
             return Err(bundle.error(format!("contains no usable CA: {P521_UNSUPPORTED}")));
         }
 
@@ -429,11 +440,12 @@ impl CertificateMaterial {
             return Ok(Self { authorities, own_certificate: None, is_issued: false, validity: None, min_version });
         };
         let chain = certificate.certificates()?;
-        let (from, until, _) = parse_certificate(&certificate, &chain[0])?;
+        let CertificateFacts { valid_from, valid_until, .. } = parse_certificate(&certificate, &chain[0])?;
         let der = key.private_key()?;
-        let advice = match uses_p521(der.secret_der()) {
-            true => P521_UNSUPPORTED,
-            false => "use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits",
+        let advice = if uses_p521(der.secret_der()) {
+            P521_UNSUPPORTED
+        } else {
+            "use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits"
         };
 
         let loaded = provider.key_provider.load_private_key(der);
@@ -455,7 +467,7 @@ impl CertificateMaterial {
         }
 
         let own_certificate = Some(Arc::new(own));
-        let validity = Some((from, until));
+        let validity = Some((valid_from, valid_until));
         Ok(Self { authorities, own_certificate, is_issued: false, validity, min_version })
     }
 
@@ -471,9 +483,10 @@ impl CertificateMaterial {
 
     /// Explains why no CA is currently valid.
     pub(crate) fn explain_no_roots(&self, now: SystemTime) -> &'static str {
-        match self.authorities.iter().any(|it| it.valid_from > now) {
-            true => "the certificate in ca_file is not valid yet: correct this host's clock, which is behind",
-            false => "all trusted CAs have expired: renew the certificate in ca_file",
+        if self.authorities.iter().any(|it| it.valid_from > now) {
+            "the certificate in ca_file is not valid yet: correct this host's clock, which is behind"
+        } else {
+            "all trusted CAs have expired: renew the certificate in ca_file"
         }
     }
 
@@ -505,7 +518,7 @@ impl TrustedCa {
     fn select(bundle: &PemSource, certificates: Vec<CertificateDer<'static>>) -> Result<Vec<Self>, TlsError> {
         let mut authorities = Vec::new();
         for certificate in certificates {
-            let (valid_from, valid_until, is_authority) = parse_certificate(bundle, &certificate)?;
+            let CertificateFacts { valid_from, valid_until, is_authority } = parse_certificate(bundle, &certificate)?;
             if !is_authority {
                 continue;
             }
@@ -524,15 +537,12 @@ fn issuer_name(own: &CertifiedKey) -> Option<Vec<u8>> {
 }
 
 /// Returns a certificate's validity period and whether it is a CA.
-fn parse_certificate(
-    pem: &PemSource,
-    certificate: &CertificateDer<'_>,
-) -> Result<(SystemTime, SystemTime, bool), TlsError> {
+fn parse_certificate(pem: &PemSource, certificate: &CertificateDer<'_>) -> Result<CertificateFacts, TlsError> {
     let (_, x509) = parse_x509_certificate(certificate)
         .map_err(|error| pem.error(format!("contains an invalid X.509 certificate: {error}")))?;
-    let from = identity::system_time(x509.validity().not_before.timestamp());
-    let until = identity::system_time(x509.validity().not_after.timestamp());
-    Ok((from, until, is_ca_certificate(&x509)))
+    let valid_from = identity::system_time(x509.validity().not_before.timestamp());
+    let valid_until = identity::system_time(x509.validity().not_after.timestamp());
+    Ok(CertificateFacts { valid_from, valid_until, is_authority: is_ca_certificate(&x509) })
 }
 
 /// Returns whether a certificate in `ca_file` is a CA. X.509 version 1 has no CA flag, so such certificates are

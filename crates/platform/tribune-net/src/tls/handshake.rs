@@ -147,7 +147,7 @@ impl AcceptorTls {
         let (_, session) = stream.get_ref();
         let host_key = session.peer_certificates().and_then(|chain| presented_host_key(chain.first()?));
         // No CA has signed the certificate around a host's key.
-        let verified_chain = session.peer_certificates().filter(|_| host_key.is_none());
+        let verified_chain = if host_key.is_none() { session.peer_certificates() } else { None };
         let identity = verified_chain.and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         // An optional certificate that gives no identity grants nothing, and may not even be valid.
         let is_relied_on = identity.is_some() || self.client_auth != ClientAuth::Optional;
@@ -307,7 +307,7 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
         return Err(CallError::Refused(reason.to_owned()));
     }
 
-    let own = material.own_certificate.clone().filter(|_| !node_tls.is_anonymous);
+    let own = if node_tls.is_anonymous { None } else { material.own_certificate.clone() };
     if own.is_none() && !node_tls.is_anonymous && tls.rules().is_some_and(|rules| rules.awaits_certificate) {
         let reason = "no server has issued a certificate to this agent yet (auto_encrypt)";
         return Err(CallError::NotSent(reason.to_owned()));

@@ -206,7 +206,7 @@ impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
             let claims = identity::certificate_claims(end_entity, self.tls.domain());
             if !claims.iter().any(is_it) && !self.tls.host_identity(end_entity).as_ref().is_some_and(is_it) {
                 let name = identity::certificate_name(PeerRole::Server, datacenter, self.tls.domain());
-                let reason = self.tls.describe_unknown_host(end_entity).filter(|_| claims.is_empty());
+                let reason = if claims.is_empty() { self.tls.describe_unknown_host(end_entity) } else { None };
                 let reason = reason.unwrap_or_else(|| {
                     "a different node is at that address, or its certificate was issued for another role or datacenter".to_owned()
                 });

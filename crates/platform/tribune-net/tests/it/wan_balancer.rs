@@ -151,9 +151,14 @@ impl RemoteServers {
     }
 }
 
+struct WanRequestCase {
+    kind: RequestKind,
+    is_warm: bool,
+}
+
 /// Returns each kind of request, with a cold and a warm connection.
-fn cases() -> Vec<(RequestKind, bool)> {
-    KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]).collect()
+fn cases() -> Vec<WanRequestCase> {
+    KINDS.into_iter().flat_map(|kind| [false, true].map(|is_warm| WanRequestCase { kind, is_warm })).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,7 +169,7 @@ async fn a_slow_link_fails_no_request() {
         |link| (link.stalled_until, link.is_busy) = (Some(Instant::now() + ms(8000)), true),
     ];
     for (number, fault) in faults.into_iter().enumerate() {
-        for (kind, is_warm) in cases() {
+        for WanRequestCase { kind, is_warm } in cases() {
             for count in [1, 3] {
                 let servers = RemoteServers::new(count, is_warm).await;
                 servers.links.0.lock().iter_mut().for_each(fault);
@@ -186,7 +191,7 @@ async fn a_slow_response_is_not_silence() {
 
 #[tokio::test(start_paused = true)]
 async fn a_partition_costs_one_silence_limit_and_heals() {
-    for (kind, is_warm) in cases() {
+    for WanRequestCase { kind, is_warm } in cases() {
         let servers = RemoteServers::new(3, is_warm).await;
         let started = Instant::now();
         servers.stall(3, ms(20_000));

@@ -35,11 +35,13 @@ impl Diagnosis<'_> {
             if !subjects.insert(subject) {
                 continue;
             }
-            let what = match checks.len() {
+            let what = if self.is_itemized {
                 // No list of checks follows an itemized problem.
-                _ if self.is_itemized => format!("A check of {subject} is critical."),
-                1 => "1 check is critical, see below.".to_owned(),
-                count => format!("{count} checks are critical, see below."),
+                format!("A check of {subject} is critical.")
+            } else if checks.len() == 1 {
+                "1 check is critical, see below.".to_owned()
+            } else {
+                format!("{} checks are critical, see below.", checks.len())
             };
             let start = if self.is_itemized { "Start with" } else { "Start with the most recent failure:" };
             self.warn(Kind::ChecksCritical, subject, &what, &format!("{start} {name} on {node}."));

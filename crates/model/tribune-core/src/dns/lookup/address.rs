@@ -51,11 +51,10 @@ impl<'a> DnsLookup<'a> {
         lan_tag.and_then(tagged).filter(is_valid).unwrap_or(plain)
     }
 
-    /// The address of a node for clients of this zone, and whether it differs from the plain one.
-    pub(super) fn node_address_for_client(self, node: &Node) -> (&str, bool) {
+    /// The address of a node for clients of this zone.
+    pub(super) fn node_address_for_client(self, node: &Node) -> &str {
         let wan = |tag: &str| node.tagged_addresses.get(tag).map(SmolStr::as_str);
-        let chosen = if self.zone.prefers_wan { self.preferred_address(&node.address, wan) } else { &node.address };
-        (chosen, chosen != node.address)
+        if self.zone.prefers_wan { self.preferred_address(&node.address, wan) } else { &node.address }
     }
 
     /// Address and port of an instance for clients of this zone; the address is empty when it is its node's.

@@ -22,6 +22,13 @@ struct SelectedInstance<'a> {
     rank: InstanceRank,
 }
 
+/// The selected instances in the order of their records.
+struct SortedInstances<'a> {
+    instances: Vec<SelectedInstance<'a>>,
+    /// Whether they were ranked at all. Otherwise each has the neutral rank.
+    is_ranked: bool,
+}
+
 /// The target of an SRV record, with its address records.
 struct SrvTarget {
     name: DomainName,
@@ -45,7 +52,7 @@ impl<'a> DnsLookup<'a> {
         depends: DraftDependencies,
     ) -> AnswerDraft {
         let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
-        let (instances, is_ranked) = self.sort_by_rank(instances, ignored, weight_scale);
+        let SortedInstances { instances, is_ranked } = self.sort_by_rank(instances, ignored, weight_scale);
         let draft = match self.question.record_type {
             RecordType::SRV => AnswerDraft { weight_scale, ..self.answer_srv(&instances, port, ttl, depends) },
             // An alias answers a question of any type (RFC 1034).
@@ -57,14 +64,13 @@ impl<'a> DnsLookup<'a> {
         AnswerDraft { is_ranked, ..draft }
     }
 
-    /// Returns the instances with the best rank first, and whether they were ranked at all. Those of one rank keep
-    /// their order, which may be by distance.
+    /// Returns the instances with the best rank first. Those of one rank keep their order, which may be by distance.
     fn sort_by_rank(
         self,
         instances: &[InstanceView<'a>],
         ignored: &[String],
         weight_scale: WeightScale,
-    ) -> (Vec<SelectedInstance<'a>>, bool) {
+    ) -> SortedInstances<'a> {
         let mut candidates = Vec::with_capacity(instances.len());
         let mut selected = Vec::with_capacity(instances.len());
         for &instance in instances {
@@ -83,7 +89,7 @@ impl<'a> DnsLookup<'a> {
 
         let preference = self.zone.preference.as_ref();
         if !self.zone.always_ranks && !has_preference(&candidates, preference) {
-            return (selected, false);
+            return SortedInstances { instances: selected, is_ranked: false };
         }
 
         let ranks = rank_instances(&candidates, preference, ignored);
@@ -91,7 +97,7 @@ impl<'a> DnsLookup<'a> {
             instance.rank = rank;
         }
         selected.sort_by_key(|instance| instance.rank);
-        (selected, true)
+        SortedInstances { instances: selected, is_ranked: true }
     }
 
     /// Address records of the requested type, each once. Aliases only when no instance of their rank or of a better one
@@ -211,7 +217,8 @@ impl<'a> DnsLookup<'a> {
     fn srv_target(self, instance: &InstanceView<'a>, ttl: u32) -> Result<SrvTarget, SmolStr> {
         let node = &instance.node.value;
         let own = self.parse_address(self.service_address_for_client(&instance.service.value).0);
-        let (node_address, is_translated) = self.node_address_for_client(node);
+        let node_address = self.node_address_for_client(node);
+        let is_translated = node_address != node.address;
         // A node's name resolves to its own address, so another address of it needs a name of its own.
         let is_named_by_node = own.is_none() && !is_translated;
         let ip = match own.or_else(|| self.parse_address(node_address)) {

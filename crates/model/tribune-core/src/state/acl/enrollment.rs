@@ -189,8 +189,9 @@ impl State {
 impl StateChange<'_> {
     pub(super) fn enroll(&mut self, enrollment: &Enrollment) -> Result<(), AclRefusal> {
         let is_new = self.state.check_enrollment(enrollment).map_err(AclRefusal::Enrollment)?;
-        let Some(invitation) = self.state.acl.invitation(&enrollment.invitation).filter(|_| is_new) else {
-            return Ok(());
+        let invitation = match self.state.acl.invitation(&enrollment.invitation) {
+            Some(invitation) if is_new => invitation,
+            _ => return Ok(()),
         };
 
         let last_user = enrollment.applicant.name().into();

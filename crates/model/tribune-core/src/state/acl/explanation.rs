@@ -96,9 +96,10 @@ impl AclTable {
 /// Returns the sources of `rule`. Service rules imply intention rules unless those are explicit.
 fn sources_of<'a>(rule: &Rule, granted: Vec<GrantedRules<'a>>) -> Vec<GrantedRules<'a>> {
     let is_named = granted.iter().any(|granted| granted.rules.contains(rule));
-    let is_source = |other: &Rule| match is_named {
-        true => other == rule,
-        false => {
+    let is_source = |other: &Rule| {
+        if is_named {
+            other == rule
+        } else {
             rule.resource == Resource::Intention
                 && other.resource == Resource::Service
                 && (&other.name, other.is_prefix) == (&rule.name, rule.is_prefix)
@@ -108,11 +109,14 @@ fn sources_of<'a>(rule: &Rule, granted: Vec<GrantedRules<'a>>) -> Vec<GrantedRul
 }
 
 fn remedy(permission: &Permission, decided: Option<&Rule>, is_allowed: bool) -> RuleRemedy {
-    let level = match permission.access {
-        _ if is_allowed => AccessLevel::Deny,
-        Access::Read => AccessLevel::Read,
-        Access::List => AccessLevel::List,
-        Access::Write => AccessLevel::Write,
+    let level = if is_allowed {
+        AccessLevel::Deny
+    } else {
+        match permission.access {
+            Access::Read => AccessLevel::Read,
+            Access::List => AccessLevel::List,
+            Access::Write => AccessLevel::Write,
+        }
     };
     let suggested = Rule::exact(permission.resource, permission.name.clone(), level);
     match decided {

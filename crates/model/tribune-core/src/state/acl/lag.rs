@@ -136,22 +136,14 @@ impl AclLag {
         };
 
         // A local token has nothing to do with a global one that has the same accessor.
-        let token = match changes.get(&key).filter(|_| held.is_none_or(|held| !held.is_local)) {
+        let is_local = held.is_some_and(|held| held.is_local);
+        let change = if is_local { None } else { changes.get(&key) };
+        let token = match change {
             Some(changed) => changed.as_ref().and_then(as_token),
             None if held.is_some_and(|held| local.acl.links_to_any(held, changes)) => held,
             None => return AclLagEffect::Unaffected,
         };
-        // A later token can have the same accessor and another secret.
-        let token = token.filter(|token| token.secret.matches(&caller.secret));
-        let token = token.filter(|token| token.expires.is_none_or(|expires| now < expires));
-        if token.is_none() && caller.accessor.is_some() {
-            return AclLagEffect::Revoked;
-        }
-
-        let linked = token.map(|token| local.acl.linked_objects(token, changes)).unwrap_or_default();
-        let resolved = linked.resolve(token, caller.secret.clone(), scope);
-        let expires = resolved.expires.into_iter().chain(caller.expires).min();
-        AclLagEffect::Changed(Arc::new(TokenAuthority { expires, source: caller.source.clone(), ..resolved }))
+        effect_of_change(token, caller, scope, local, changes, now)
     }
 }
 
@@ -256,7 +248,10 @@ impl AclTable {
         due.extend(token.grants.policies.iter().cloned().map(AclKey::Policy));
         while let Some(key) = due.pop() {
             let object = changes.get(&key).map_or_else(|| self.global_object(&key), Option::as_ref);
-            let Some(object) = object.filter(|_| !linked.objects.contains_key(&key)) else { continue };
+            let Some(object) = object else { continue };
+            if linked.objects.contains_key(&key) {
+                continue;
+            }
             if let AclObject::Role(role) = object {
                 due.extend(role.grants.policies.iter().cloned().map(AclKey::Policy));
             }
@@ -289,6 +284,29 @@ fn can_change_rights(entry: &AclJournalEntry) -> bool {
 
 fn grants_rights(key: &AclKey) -> bool {
     matches!(key, AclKey::Policy(_) | AclKey::Role(_) | AclKey::Token(_))
+}
+
+/// Returns the effect on a caller whose token, or one of its links, is among the `changes`. `token` is its latest form,
+/// or `None` if it was deleted.
+fn effect_of_change(
+    token: Option<&AclToken>,
+    caller: &TokenAuthority,
+    scope: &AccessScope,
+    local: &State,
+    changes: &ChangedAclObjects,
+    now: Timestamp,
+) -> AclLagEffect {
+    // A later token can have the same accessor and another secret.
+    let token = token.filter(|token| token.secret.matches(&caller.secret));
+    let token = token.filter(|token| token.expires.is_none_or(|expires| now < expires));
+    if token.is_none() && caller.accessor.is_some() {
+        return AclLagEffect::Revoked;
+    }
+
+    let linked = token.map(|token| local.acl.linked_objects(token, changes)).unwrap_or_default();
+    let resolved = linked.resolve(token, caller.secret.clone(), scope);
+    let expires = resolved.expires.into_iter().chain(caller.expires).min();
+    AclLagEffect::Changed(Arc::new(TokenAuthority { expires, source: caller.source.clone(), ..resolved }))
 }
 
 /// Returns whether nothing in the primary can change the rights of a token. Built-in policies can only be renamed.

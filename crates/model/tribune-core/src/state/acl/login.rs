@@ -58,9 +58,10 @@ impl AclTable {
             }
             BindType::TemplatedPolicy => {
                 let Some(template) = PolicyTemplate::parse(&name) else { return Ok(()) };
-                let name = match template.needs_name() {
-                    true => BindName { kind: BindType::Service, text: &rule.template_variable }.compute(value)?.into(),
-                    false => Default::default(),
+                let name = if template.needs_name() {
+                    BindName { kind: BindType::Service, text: &rule.template_variable }.compute(value)?.into()
+                } else {
+                    Default::default()
                 };
                 login.grants.templated_policies.push(TemplatedPolicy { template, name, datacenters: Vec::new() });
             }
@@ -72,8 +73,10 @@ impl AclTable {
 impl BindingRule {
     /// Returns whether the selector matches `claims`. A selector that this version cannot compile matches nothing.
     fn applies_to(&self, claims: &LoginClaims) -> bool {
+        if self.selector.is_empty() {
+            return true;
+        }
         match &claims.service_account {
-            _ if self.selector.is_empty() => true,
             Some(account) => {
                 Filter::compile::<ServiceAccountClaims>(&self.selector).is_ok_and(|it| it.matches(account))
             }

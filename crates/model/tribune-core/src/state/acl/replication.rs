@@ -180,7 +180,19 @@ impl AclCopier {
         }
         let kept: BTreeSet<AclKey> = objects.iter().map(AclObject::key).collect();
         removed.retain(|key| !kept.contains(key) && local.acl.global_object(key).is_some());
+        Ok(self.pack_batches(version, objects, removed, checkpoint, local))
+    }
 
+    /// Returns the batches that write `objects` and delete `removed`. Unless a full pass continues, the last one has
+    /// the checkpoint.
+    fn pack_batches(
+        &mut self,
+        version: AclVersion,
+        objects: Vec<AclObject>,
+        removed: BTreeSet<AclKey>,
+        checkpoint: AclCheckpoint,
+        local: &State,
+    ) -> Vec<AclBatch> {
         // A policy or role may restrict a token, so it is written before the tokens and removed after them.
         let (last, first): (BTreeSet<_>, BTreeSet<_>) =
             removed.into_iter().partition(|key| matches!(key, AclKey::Policy(_) | AclKey::Role(_)));
@@ -198,7 +210,7 @@ impl AclCopier {
                 packer.reserve(0).checkpoint = Some(checkpoint);
             }
         }
-        Ok(packer.batches)
+        packer.batches
     }
 }
 

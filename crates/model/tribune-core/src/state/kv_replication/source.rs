@@ -17,7 +17,10 @@ impl State {
         let table = &self.kv_replication;
         let is_granted =
             table.grants.iter().any(|grant| grant.to == *to && prefix.as_str().starts_with(grant.prefix.as_str()));
-        let origin = table.origin.filter(|_| is_granted).ok_or(KvCopyFailure::NotAllowed)?;
+        let origin = match table.origin {
+            Some(origin) if is_granted => origin,
+            _ => return Err(KvCopyFailure::NotAllowed),
+        };
         // A copy may be incomplete, so it cannot prove that a key is absent. Refusing it also breaks every cycle.
         table.require_no_overlap(prefix).map_err(|_| KvCopyFailure::SourceIsCopy)?;
         Ok(origin)

@@ -254,7 +254,7 @@ fn copy_records(keys: &BTreeSet<MergeKey>, own: Option<&Arc<NodeRow>>, source: &
         (MergeValue::Node(node), _) => Some(Registration::new(node.clone()).into()),
         (MergeValue::Instance(instance), held) => {
             // An instance that returns needs its unchanged checks too, or it would count as passing.
-            let returning = source.instances.get(&instance.id.folded()).filter(|_| held == MergeValue::Absent);
+            let returning = if held == MergeValue::Absent { source.instances.get(&instance.id.folded()) } else { None };
             let checks = returning.into_iter().flat_map(|row| row.checks.iter()).map(|check| &check.value);
             let checks = checks.filter(|check| !reachability::is_mark(check)).cloned().collect();
             Some(Registration { service: Some(instance.clone()), checks, ..on_node() }.into())

@@ -81,7 +81,7 @@ impl Follower {
                 let old = self.keys.remove(key).map(|(value, _)| value);
                 assert_eq!(old, previous.as_ref().and_then(|previous| previous.value.clone()), "{change:?}");
                 if let Some(value) = value.as_ref().and_then(|value| value.value.clone()) {
-                    let holder = session.clone().filter(|_| !change_frees(change));
+                    let holder = if change_frees(change) { None } else { session.clone() };
                     self.keys.insert(key.clone(), (value, holder));
                 }
             }

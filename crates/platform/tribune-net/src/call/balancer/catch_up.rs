@@ -22,10 +22,11 @@ impl Balancer {
         // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
         let leaderless = leaderless.into_iter();
         let led = led.into_iter().take(1);
-        let order: Vec<NodeEndpoint> = match has_no_leader_hint(&older) {
-            true => led.chain(leaderless).collect(),
+        let order: Vec<NodeEndpoint> = if has_no_leader_hint(&older) {
+            led.chain(leaderless).collect()
+        } else {
             // A provisional catalog may respond with a higher index, but without the majority's changes.
-            false => led.collect(),
+            led.collect()
         };
 
         let request = routed.request;

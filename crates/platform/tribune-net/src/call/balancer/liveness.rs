@@ -232,10 +232,7 @@ impl SilenceRule {
             }
         }
 
-        match blocks {
-            true => std::future::pending().await,
-            false => self.wait_until_silent(endpoint, QUIET_MAX).await,
-        }
+        if blocks { std::future::pending().await } else { self.wait_until_silent(endpoint, QUIET_MAX).await }
     }
 
     /// Checks the server whenever it has been quiet for `interval`, and completes when it is silent.
