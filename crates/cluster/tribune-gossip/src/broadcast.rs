@@ -57,6 +57,14 @@ impl GuardedMetadata {
     }
 }
 
+/// A force-leave of one member. The order of the fields defines which is newer: a later generation, and within one
+/// generation, the force-leave that prunes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ForceLeaveRecord {
+    generation: GossipVersion,
+    is_pruned: bool,
+}
+
 /// The local state of all broadcast data.
 #[derive(Debug)]
 pub(crate) struct BroadcastStore {
@@ -66,8 +74,8 @@ pub(crate) struct BroadcastStore {
     metadata: BTreeMap<MemberKey, Arc<MemberMetadata>>,
     /// Versions that were announced but not yet fetched.
     announced_versions: BTreeMap<MemberKey, GossipVersion>,
-    /// The newest generation of a member that was forced to leave, and whether it was pruned.
-    force_left: BTreeMap<MemberKey, (GossipVersion, bool)>,
+    /// The newest force-leave of each member.
+    force_left: BTreeMap<MemberKey, ForceLeaveRecord>,
     /// The highest accepted version.
     horizon: GossipVersion,
     /// Free slots in the broadcast queue. Push-pull propagates anything that does not fit.
@@ -225,16 +233,17 @@ impl BroadcastStore {
                 false
             }
         };
-        topic.filter(|_| new && self.queue_room > 0)
+        if new && self.queue_room > 0 { topic } else { None }
     }
 
     /// Records a force-leave. Returns whether it is new.
     pub(crate) fn take_force_leave(&mut self, peer: GossipPeer, prune: bool) -> bool {
         let known = self.force_left.get(&peer.key).copied().unwrap_or_default();
-        if (peer.generation, prune) <= known || peer.generation > self.horizon || self.force_left.len() >= MEMBERS_MAX {
+        let record = ForceLeaveRecord { generation: peer.generation, is_pruned: prune };
+        if record <= known || peer.generation > self.horizon || self.force_left.len() >= MEMBERS_MAX {
             return false;
         }
-        self.force_left.insert(peer.key, (peer.generation, prune));
+        self.force_left.insert(peer.key, record);
         self.effects.push(BroadcastEffect::ForceLeave { peer, prune });
         true
     }
@@ -242,7 +251,7 @@ impl BroadcastStore {
     /// Returns the identity to use in a force-leave issued by this node. If a forged force-leave named a generation
     /// that the member never had, uses the next generation, because peers would otherwise discard ours as stale.
     pub(crate) fn force_leave_target(&self, peer: GossipPeer) -> GossipPeer {
-        let known = self.force_left.get(&peer.key).map(|(generation, _)| *generation);
+        let known = self.force_left.get(&peer.key).map(|record| record.generation);
         match known.filter(|generation| *generation > peer.generation) {
             Some(generation) => GossipPeer { generation: generation.next(), ..peer },
             None => peer,
@@ -251,7 +260,7 @@ impl BroadcastStore {
 
     /// Returns whether this generation of a member was pruned.
     pub(crate) fn is_pruned(&self, peer: GossipPeer) -> bool {
-        self.force_left.get(&peer.key).is_some_and(|(generation, prune)| *prune && peer.generation <= *generation)
+        self.force_left.get(&peer.key).is_some_and(|record| record.is_pruned && peer.generation <= record.generation)
     }
 
     /// Returns the members for which a newer version of their metadata was announced.

@@ -217,7 +217,7 @@ impl GossipCrypto {
 
     fn seal(&self, kind: u8, body: &[u8], encrypts: bool) -> Bytes {
         let keyring = self.keyring.load();
-        let keyring = keyring.as_ref().filter(|_| encrypts);
+        let keyring = if encrypts { keyring.as_ref() } else { None };
         let mut out = Vec::with_capacity(body.len() + 40);
         out.extend([VERSION, if keyring.is_some() { SEALED } else { PLAIN }]);
         out.extend(self.label.tag);
@@ -260,7 +260,7 @@ impl GossipCrypto {
 
     fn encode_request(&self, body: &[u8], encrypts: bool) -> (Bytes, [u8; NONCE_LEN]) {
         let keyring = self.keyring.load();
-        let writer = keyring.as_ref().filter(|_| encrypts).map(|ring| ring.primary_key());
+        let writer = if encrypts { keyring.as_ref().map(|ring| ring.primary_key()) } else { None };
         let nonce = self.random_nonce();
         (self.seal_frame(REQUEST, writer, nonce, &[], body), nonce)
     }

@@ -187,10 +187,15 @@ mod tests {
     fn random_metadata(rng: &mut StdRng, version: u64) -> MemberMetadata {
         let name = (*["a", "A", "b", "c"].choose(rng).unwrap()).to_owned();
         let cluster = *["x", "y"].choose(rng).unwrap();
-        let tags = [(ROLE_TAG, SERVER_ROLE), (CLUSTER_TAG, cluster)].into_iter().filter(|_| rng.random_bool(0.5));
+        let mut tags = Vec::new();
+        for (tag, value) in [(ROLE_TAG, SERVER_ROLE), (CLUSTER_TAG, cluster)] {
+            if rng.random_bool(0.5) {
+                tags.push((tag.to_owned(), value.to_owned()));
+            }
+        }
         MemberMetadata {
             name,
-            tags: Arc::new(tags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()),
+            tags: Arc::new(tags.into_iter().collect()),
             id: rng.random_range(0..3).to_string(),
             datacenter: DatacenterName::new("dc1").unwrap(),
             leaving: rng.random_bool(0.2),

@@ -86,7 +86,8 @@ impl StateFile {
     /// Returns the addresses of the saved members, unless the node had left and must not rejoin.
     pub(crate) fn seed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let has_left = self.state.left && !self.rejoin_after_leave;
-        self.state.members.iter().filter(move |_| !has_left).map(|member| member.address)
+        let seeds: &[_] = if has_left { &[] } else { self.state.members.as_slice() };
+        seeds.iter().map(|member| member.address)
     }
 
     /// Serializes `state` for writing. Returns `None` if it is unchanged since the last write.

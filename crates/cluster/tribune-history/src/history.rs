@@ -86,15 +86,14 @@ impl History {
 
         let recorder = Recorder::open(config, states.clone(), now, timeline.clone(), progress.clone())?;
         let (opened, opening) = watch::channel(());
-        let writer = match has_directory {
-            false => HistoryWriter::Caller(Box::new(Mutex::new(recorder))),
-            true => {
-                let queue = Arc::new(BatchQueue::default());
-                let taken = queue.clone();
-                let thread = std::thread::Builder::new().name("history".to_owned());
-                let thread = thread.spawn(move || record_until_closed(recorder, opened, &taken))?;
-                HistoryWriter::Thread { queue, thread: Mutex::new(Some(thread)) }
-            }
+        let writer = if has_directory {
+            let queue = Arc::new(BatchQueue::default());
+            let taken = queue.clone();
+            let thread = std::thread::Builder::new().name("history".to_owned());
+            let thread = thread.spawn(move || record_until_closed(recorder, opened, &taken))?;
+            HistoryWriter::Thread { queue, thread: Mutex::new(Some(thread)) }
+        } else {
+            HistoryWriter::Caller(Box::new(Mutex::new(recorder)))
         };
         let is_closing = watch::Sender::new(false);
         let outages = ArcSwap::default();

@@ -251,7 +251,10 @@ impl<'a> PageBuilder<'a> {
             index: entry.from.index,
             time: entry.time,
             event: PastEvent::Change(change.clone()),
-            author: entry.author.clone().filter(|_| self.filter.shows_authors()),
+            author: match &entry.author {
+                Some(author) if self.filter.shows_authors() => Some(author.clone()),
+                _ => None,
+            },
         });
         true
     }

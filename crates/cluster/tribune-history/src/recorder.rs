@@ -435,7 +435,9 @@ fn segment_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let number = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse().ok());
-        if let Some(number) = number.filter(|_| path.extension().is_some_and(|suffix| suffix == SEGMENT_SUFFIX)) {
+        if let Some(number) = number
+            && path.extension().is_some_and(|suffix| suffix == SEGMENT_SUFFIX)
+        {
             files.push((number, path));
         }
     }

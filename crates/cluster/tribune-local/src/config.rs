@@ -98,8 +98,10 @@ impl ScriptPolicy {
     /// Returns the error if the policy forbids this check. Docker checks count as script checks.
     pub(crate) fn refusal(self, kind: CheckKind, origin: RegistrationOrigin) -> Option<Error> {
         let runs_program = matches!(kind, CheckKind::Script | CheckKind::Docker);
+        if !runs_program {
+            return None;
+        }
         match (self, origin) {
-            _ if !runs_program => None,
             (Self::Anyone, _) | (Self::Files, RegistrationOrigin::File) => None,
             (Self::Nobody, RegistrationOrigin::File) => Some(Error::ScriptsDisabled),
             (Self::Nobody | Self::Files, RegistrationOrigin::Api | RegistrationOrigin::Ephemeral) => {

@@ -205,11 +205,15 @@ impl LocalRegistry {
         put: &mut PutResult,
     ) {
         let keep: BTreeSet<FoldedName> = keep.iter().map(|(spec, _)| spec.id.folded()).collect();
-        let goes = |check: &RegisteredCheck| match existing {
-            // Nothing would update the check any more.
-            _ if check.registrar.origin == RegistrationOrigin::Ephemeral => true,
-            ExistingChecks::Keep => false,
-            ExistingChecks::Remove => check.kind != CheckKind::Maintenance,
+        let goes = |check: &RegisteredCheck| {
+            if check.registrar.origin == RegistrationOrigin::Ephemeral {
+                // Nothing would update the check any more.
+                return true;
+            }
+            match existing {
+                ExistingChecks::Keep => false,
+                ExistingChecks::Remove => check.kind != CheckKind::Maintenance,
+            }
         };
 
         let owned = self.view.check_keys_of(service.clone()).filter(|key| !keep.contains(*key));

@@ -91,9 +91,12 @@ impl Drop for UnsyncedKeys<'_> {
         if keys.is_empty() {
             return;
         }
-        self.state.update_registry(|registry, _| match self.wake {
-            true => registry.mark_dirty(keys),
-            false => registry.mark_dirty_without_wake(keys),
+        self.state.update_registry(|registry, _| {
+            if self.wake {
+                registry.mark_dirty(keys);
+            } else {
+                registry.mark_dirty_without_wake(keys);
+            }
         });
     }
 }

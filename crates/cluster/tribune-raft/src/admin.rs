@@ -134,8 +134,10 @@ impl ClusterAdmin {
         let initialised = inner.raft.is_initialized().await.map_err(|_| self.0.stopped_error())?;
         let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
         let is_recovering = *self.0.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
-        let cluster = inner.identity.id_to_bootstrap(&ids, nonce).filter(|_| !initialised && !is_recovering);
-        let cluster = cluster.ok_or(ClusterAdminError::Initialised)?;
+        if initialised || is_recovering {
+            return Err(ClusterAdminError::Initialised);
+        }
+        let cluster = inner.identity.id_to_bootstrap(&ids, nonce).ok_or(ClusterAdminError::Initialised)?;
         self.0.join_cluster(&cluster).await.map_err(|reason| ClusterAdminError::Stopped(reason.to_string()))?;
         match inner.raft.initialize(members).await {
             Ok(()) => Ok(()),

@@ -93,9 +93,10 @@ impl ClusterIdentity {
         self.store.write(cluster)?;
         // Fails if the cluster is already set, which the comparison below handles.
         let _ = self.cluster.set(cluster.to_owned());
-        match self.cluster() == cluster {
-            true => Ok(()),
-            false => Err(std::io::Error::other("the server joined another cluster meanwhile")),
+        if self.cluster() == cluster {
+            Ok(())
+        } else {
+            Err(std::io::Error::other("the server joined another cluster meanwhile"))
         }
     }
 

@@ -292,9 +292,10 @@ impl From<&Vote> for VoteRecord {
 
 impl From<VoteRecord> for Vote {
     fn from(record: VoteRecord) -> Self {
-        match record.committed {
-            true => Vote::new_committed(record.term, record.server),
-            false => Vote::new(record.term, record.server),
+        if record.committed {
+            Vote::new_committed(record.term, record.server)
+        } else {
+            Vote::new(record.term, record.server)
         }
     }
 }

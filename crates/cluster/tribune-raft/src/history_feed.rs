@@ -88,7 +88,10 @@ impl HistoryFeed {
 
     fn leader_name(&self, term: u64) -> Option<NodeName> {
         let metrics = self.metrics.get()?.borrow_watched();
-        let leader = metrics.current_leader.filter(|_| metrics.current_term == term)?;
+        if metrics.current_term != term {
+            return None;
+        }
+        let leader = metrics.current_leader?;
         let node = metrics.membership_config.membership().get_node(&leader)?;
         NodeName::new(node.name.as_str()).ok()
     }

@@ -59,7 +59,7 @@ pub use disk_space::ServerDiskNeeds;
 pub use error::{Error, ReplicaStartError};
 pub use leader_duty::{LeaderDuty, LeaderTerm};
 pub use leadership::LeadershipWatch;
-pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};
+pub use recovery::quorum_recovery::{RecordedServer, RecoveryReport, recorded_servers, recover_membership};
 pub use recovery::seeding::seed_cluster;
 pub use replica::{DiscoveryCatalog, LeaderService, Replica, ServeError};
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};

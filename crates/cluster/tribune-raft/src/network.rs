@@ -36,7 +36,7 @@ use crate::follower_contact::FollowerContacts;
 use crate::log::LogStore;
 use crate::quorum_check::{AppendPermit, QuorumCheck};
 use crate::recovery::lost_logs::LostLogs;
-use crate::snapshot::outgoing::OutgoingSnapshot;
+use crate::snapshot::outgoing::{OutgoingChunk, OutgoingSnapshot};
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::staleness::StaleServers;
 use crate::telemetry::raft_calls::ReplicationMetrics;
@@ -316,9 +316,10 @@ impl NetworkClient {
         let started = Instant::now();
         let outcome = self.send_entries(self.append_call(rpc)?, self.append_timeout).await;
         let least = self.factory.contact_timeout;
-        self.append_timeout = match self.factory.contacts.silence(self.target) < least {
-            true => Backoff::new(least, RESPONSE_TIME_MAX.max(least)).delay_after(started.elapsed()),
-            false => least,
+        self.append_timeout = if self.factory.contacts.silence(self.target) < least {
+            Backoff::new(least, RESPONSE_TIME_MAX.max(least)).delay_after(started.elapsed())
+        } else {
+            least
         };
         outcome
     }
@@ -430,7 +431,8 @@ impl NetworkClient {
             let opened = Arc::new(outgoing.map_err(|error| NetworkError::from_string(error.to_string()))?);
             let source = opened.clone();
             let read = offload.run_blocking(move || source.read_chunk(offset)).await.flatten();
-            let (bytes, last) = read.map_err(|error| NetworkError::from_string(error.to_string()))?;
+            let OutgoingChunk { bytes, is_last: last } =
+                read.map_err(|error| NetworkError::from_string(error.to_string()))?;
             let total_bytes = opened.total_bytes();
             // A larger snapshot gets another second per MiB.
             let install = if last { INSTALL_TIMEOUT + Duration::from_secs(total_bytes >> 20) } else { Duration::ZERO };

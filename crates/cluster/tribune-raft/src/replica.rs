@@ -226,9 +226,12 @@ impl Replica {
     pub fn cluster(&self) -> ClusterView {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let last_log = |id: &u64| match *id == self.0.id {
-            true => metrics.last_log_index,
-            false => metrics.replication.as_ref()?.get(id)?.as_ref().map(|matched| matched.index),
+        let last_log = |id: &u64| {
+            if *id == self.0.id {
+                metrics.last_log_index
+            } else {
+                metrics.replication.as_ref()?.get(id)?.as_ref().map(|matched| matched.index)
+            }
         };
 
         let mut servers: Vec<ClusterServer> = membership
@@ -434,9 +437,10 @@ impl Replica {
     /// silent for longer than any election timeout is presumed dead.
     fn known_leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
         let leader = metrics.current_leader?;
-        let alive = match leader == self.0.id {
-            true => self.has_quorum(metrics),
-            false => self.0.leader_contact.elapsed().is_some_and(|ago| ago <= self.0.config.contact_timeout()),
+        let alive = if leader == self.0.id {
+            self.has_quorum(metrics)
+        } else {
+            self.0.leader_contact.elapsed().is_some_and(|ago| ago <= self.0.config.contact_timeout())
         };
         alive.then_some(leader)
     }

@@ -44,6 +44,12 @@ struct SimulatedNetworkState {
     processing: JoinSet<()>,
 }
 
+/// What the network does with one message.
+struct PlannedDelivery {
+    arrives: bool,
+    delay: Duration,
+}
+
 impl std::fmt::Debug for SimulatedNetwork {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SimulatedNetwork")
@@ -150,18 +156,20 @@ impl SimulatedNetwork {
         self.0.lock().calls.get(&method).copied().unwrap_or_default()
     }
 
-    /// Returns whether a message of this length is delivered, and its delay.
-    fn plan_delivery(&self, from: &str, to: &str, bytes: usize) -> (bool, Duration) {
+    /// Decides whether and when a message of this length is delivered.
+    fn plan_delivery(&self, from: &str, to: &str, bytes: usize) -> PlannedDelivery {
         let mut net = self.0.lock();
         let Range { start, end } = net.delay.clone();
-        let micros = match end > start {
-            true => net.rng.random_range(start.as_micros() as u64..end.as_micros() as u64),
-            false => start.as_micros() as u64,
+        let micros = if end > start {
+            net.rng.random_range(start.as_micros() as u64..end.as_micros() as u64)
+        } else {
+            start.as_micros() as u64
         };
         let lost = net.lost > 0 && net.rng.random_range(0..1000) < net.lost;
         let cut = net.cuts.contains(&(from.to_owned(), to.to_owned()));
         let carried = net.rate.map_or(0.0, |rate| bytes as f64 / f64::from(rate));
-        (!lost && !cut, net.round_trip / 2 + Duration::from_micros(micros) + Duration::from_secs_f64(carried))
+        let delay = net.round_trip / 2 + Duration::from_micros(micros) + Duration::from_secs_f64(carried);
+        PlannedDelivery { arrives: !lost && !cut, delay }
     }
 
     fn drops_response(&self, method: RaftMethod) -> bool {
@@ -209,7 +217,7 @@ impl RaftTransport for SimulatedTransport {
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
             let lost = |direction: &str| CallError::Unknown(format!("the {direction} was lost"));
-            let (arrives, delay) = self.fabric.plan_delivery(&self.from, &server.id, body.len());
+            let PlannedDelivery { arrives, delay } = self.fabric.plan_delivery(&self.from, &server.id, body.len());
             tokio::time::sleep(delay).await;
             if !arrives {
                 tokio::time::sleep_until(deadline).await;
@@ -224,7 +232,7 @@ impl RaftTransport for SimulatedTransport {
                 Ok(Err(_)) | Err(_) => return Err(lost("answer")),
             };
 
-            let (arrives, delay) =
+            let PlannedDelivery { arrives, delay } =
                 self.fabric.plan_delivery(&server.id, &self.from, sender.as_ref().map_or(0, Bytes::len));
             tokio::time::sleep(delay).await;
             if !arrives || self.fabric.drops_response(method) {

@@ -79,8 +79,10 @@ impl SimulatedFile {
     /// Flips a bit of a non-zero byte and returns its offset. Usually picks a recent write, because damage there is the
     /// hardest to tell from an interrupted write.
     fn flip_bit(&mut self, rng: &mut StdRng) -> Option<usize> {
-        let recent = self.recent_writes.iter().choose(rng).filter(|_| rng.random_range(0..4) > 0);
-        let range = recent.cloned().unwrap_or(0..self.durable.len());
+        let range = match self.recent_writes.iter().choose(rng) {
+            Some(recent) if rng.random_range(0..4) > 0 => recent.clone(),
+            _ => 0..self.durable.len(),
+        };
         let offset = range.filter(|at| self.durable.get(*at).is_some_and(|byte| *byte != 0)).choose(rng)?;
         self.durable[offset] ^= 1 << rng.random_range(0..8);
         self.current = self.durable.clone();

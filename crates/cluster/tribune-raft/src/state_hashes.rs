@@ -142,8 +142,16 @@ mod tests {
 
     use super::*;
 
+    fn outvoted(index: u64, diverged: &[usize]) -> StateDivergence {
+        StateDivergence { index, diverged: diverged.to_vec(), decided: true }
+    }
+
+    fn undecided(index: u64, diverged: &[usize]) -> StateDivergence {
+        StateDivergence { index, diverged: diverged.to_vec(), decided: false }
+    }
+
     /// Each server as `index:hash index:hash`.
-    fn check(servers: &[&str], expected: Option<(u64, &[usize], bool)>) {
+    fn check(servers: &[&str], expected: Option<StateDivergence>) {
         let read = |text: &&str| {
             text.split_whitespace()
                 .map(|one| one.split_once(':').unwrap())
@@ -151,8 +159,6 @@ mod tests {
                 .collect()
         };
         let servers: Vec<Vec<(u64, String)>> = servers.iter().map(read).collect();
-        let expected =
-            expected.map(|(index, diverged, decided)| StateDivergence { index, diverged: diverged.to_vec(), decided });
         assert_eq!(find_divergence(&servers), expected, "{servers:?}");
     }
 
@@ -189,21 +195,21 @@ mod tests {
 
     #[test]
     fn minority_is_reported_even_if_it_includes_leader() {
-        check(&["4:a 8:b", "4:a 8:b", "4:a 8:x"], Some((8, &[2], true)));
-        check(&["4:a 8:x", "4:a 8:b", "4:a 8:b"], Some((8, &[0], true)));
-        check(&["4:a", "4:x", "4:a", "4:y", "4:a"], Some((4, &[1, 3], true)));
+        check(&["4:a 8:b", "4:a 8:b", "4:a 8:x"], Some(outvoted(8, &[2])));
+        check(&["4:a 8:x", "4:a 8:b", "4:a 8:b"], Some(outvoted(8, &[0])));
+        check(&["4:a", "4:x", "4:a", "4:y", "4:a"], Some(outvoted(4, &[1, 3])));
     }
 
     #[test]
     fn all_servers_are_reported_without_majority() {
-        check(&["4:a", "4:x"], Some((4, &[0, 1], false)));
-        check(&["4:a", "4:x", "4:y"], Some((4, &[0, 1, 2], false)));
-        check(&["4:a", "4:a", "4:x", "4:x"], Some((4, &[0, 1, 2, 3], false)));
+        check(&["4:a", "4:x"], Some(undecided(4, &[0, 1])));
+        check(&["4:a", "4:x", "4:y"], Some(undecided(4, &[0, 1, 2])));
+        check(&["4:a", "4:a", "4:x", "4:x"], Some(undecided(4, &[0, 1, 2, 3])));
     }
 
     #[test]
     fn comparison_uses_index_with_most_hashes() {
-        check(&["4:a 8:b 12:c", "4:x 8:y 12:z", "8:b"], Some((8, &[1], true)));
-        check(&["4:a 8:b", "4:x 8:b"], Some((4, &[0, 1], false)));
+        check(&["4:a 8:b 12:c", "4:x 8:y 12:z", "8:b"], Some(outvoted(8, &[1])));
+        check(&["4:a 8:b", "4:x 8:b"], Some(undecided(4, &[0, 1])));
     }
 }

@@ -197,10 +197,7 @@ impl StateMachine {
 
     fn snapshot_builder(&self) -> SnapshotBuilder {
         let started = Instant::now();
-        let state = match Fault::SnapshotAheadOfItself.is_planted() {
-            true => self.before.clone(),
-            false => self.state.clone(),
-        };
+        let state = if Fault::SnapshotAheadOfItself.is_planted() { self.before.clone() } else { self.state.clone() };
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         if let Some(history) = &self.history {
             history.history.note_snapshot();
@@ -262,9 +259,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             responder.send(reply);
         }
 
-        match effects.all_topics {
-            true => self.watches.notify_all(),
-            false => self.watches.notify_topics(&effects.topics),
+        if effects.all_topics {
+            self.watches.notify_all();
+        } else {
+            self.watches.notify_topics(&effects.topics);
         }
 
         if let Some(history) = &self.history {

@@ -320,9 +320,10 @@ fn verify(files: Files<Vec<u8>>, acknowledged: usize, models: &[Model]) -> Resul
         vote: recovered.vote,
         purged: recovered.purged.map(|id| id.index),
     };
-    match models[acknowledged..].contains(&found) {
-        true => Ok(()),
-        false => Err(format!("{acknowledged} operations were acknowledged, but the log holds {found:?}")),
+    if models[acknowledged..].contains(&found) {
+        Ok(())
+    } else {
+        Err(format!("{acknowledged} operations were acknowledged, but the log holds {found:?}"))
     }
 }
 

@@ -74,7 +74,7 @@ impl InstalledHost {
         let id = id.trim();
         self.may_be_needed()
             && tribune_raft::recorded_servers(&self.data_dir.join(RAFT_DIR), id)
-                .is_ok_and(|servers| matches!(servers.as_slice(), [(server, _)] if server.id == id))
+                .is_ok_and(|servers| matches!(servers.as_slice(), [only] if only.server.id == id))
     }
 
     /// Asks the servers to free this host's name. Its agent must have stopped.

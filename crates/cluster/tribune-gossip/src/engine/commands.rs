@@ -89,16 +89,16 @@ impl GossipEngine {
         let named = |peer: GossipPeer| {
             broadcasts.metadata(peer.key).is_some_and(|metadata| FoldedName::new(&metadata.name) == name)
         };
-        let found: Vec<(GossipPeer, bool)> =
-            self.member_list.iter().map(|entry| (entry.peer, entry.active)).filter(|(peer, _)| named(*peer)).collect();
+        let found: Vec<_> = self.member_list.iter().filter(|entry| named(entry.peer)).cloned().collect();
         drop(broadcasts);
-        for (peer, active) in &found {
-            if *active {
+        for entry in &found {
+            let peer = entry.peer;
+            if entry.active {
                 info!(member = %name, address = %peer.address, "ignoring force-leave of a live member; stop the agent or have it leave");
                 continue;
             }
             let mut broadcasts = self.broadcasts.lock();
-            let peer = broadcasts.force_leave_target(*peer);
+            let peer = broadcasts.force_leave_target(peer);
             let is_new = broadcasts.take_force_leave(peer, prune);
             drop(broadcasts);
             if is_new {

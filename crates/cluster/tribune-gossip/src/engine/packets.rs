@@ -33,13 +33,7 @@ impl GossipEngine {
 
         let Some((header, rest)) = decode_header(packet) else { return self.count_unreadable() };
         if header.src.key == self.own_peer().key {
-            if header.src.address != self.own_peer().address
-                && let Some(more) = self.duplicate_throttle.admit((), now)
-            {
-                let local = self.own_peer().address;
-                let remote = header.src.address;
-                warn!(here = %local, there = %remote, more, "another agent is using this agent's node name and node id");
-            }
+            self.report_duplicate_agent(header.src, now);
             return;
         }
         if !self.relays_probes && matches!(header.message, Message::PingReq { .. }) {
@@ -76,6 +70,17 @@ impl GossipEngine {
         }
         if declared_failed {
             self.handle_declared_failed(header.src, now);
+        }
+    }
+
+    /// Warns if `sender`, which has this node's key, is another agent.
+    fn report_duplicate_agent(&mut self, sender: GossipPeer, now: Instant) {
+        if sender.address != self.own_peer().address
+            && let Some(more) = self.duplicate_throttle.admit((), now)
+        {
+            let local = self.own_peer().address;
+            let remote = sender.address;
+            warn!(here = %local, there = %remote, more, "another agent is using this agent's node name and node id");
         }
     }
 

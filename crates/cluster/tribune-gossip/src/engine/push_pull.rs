@@ -103,10 +103,11 @@ impl GossipEngine {
         self.mark_alive(from, metadata, now);
         self.merge_metadata(newer_metadata);
         let mut broadcasts = self.broadcasts.lock();
-        match broadcasts.event_log().has_joined() {
+        if broadcasts.event_log().has_joined() {
             // After a partition, this node receives the events that it missed.
-            true => broadcasts.event_log_mut().witness(lamport),
-            false => broadcasts.event_log_mut().record_join(lamport),
+            broadcasts.event_log_mut().witness(lamport);
+        } else {
+            broadcasts.event_log_mut().record_join(lamport);
         }
 
         for event in events {
@@ -226,19 +227,28 @@ impl GossipEngine {
         let not_spread = changes.split_off(changes.len().min(BROADCAST_CHANGES_MAX));
         self.apply_changes(changes, spread, now);
         self.apply_changes(not_spread, false, now);
+        self.suspect_contested_members(contested, now);
+        self.mark_members_left(left, now);
+
+        if unknown > 0 || left_over {
+            self.plan_catch_up(now);
+        }
+    }
+
+    /// Suspects the members that only the peer has declared failed, each at the given incarnation.
+    fn suspect_contested_members(&mut self, contested: Vec<(GossipPeer, u16)>, now: Instant) {
         for (peer, incarnation) in contested {
             self.suspect_member(peer, incarnation, now);
         }
+    }
 
+    /// Records that these members have left, if they count as failed.
+    fn mark_members_left(&mut self, left: Vec<GossipPeer>, now: Instant) {
         for peer in left {
             // A member that left keeps its original leave time, even if the record is received repeatedly.
             if self.member_status(peer.key) == Some(MemberStatus::Failed) {
                 self.dirty |= self.member_list.force_leave(peer.key, peer.generation, now);
             }
-        }
-
-        if unknown > 0 || left_over {
-            self.plan_catch_up(now);
         }
     }
 

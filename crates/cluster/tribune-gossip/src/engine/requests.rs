@@ -210,10 +210,11 @@ impl GossipEngine {
         self.mark_alive(request.from, request.metadata.clone(), now);
         self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, true, now);
         let mut broadcasts = self.broadcasts.lock();
-        match broadcasts.event_log().has_joined() {
-            true => broadcasts.event_log_mut().witness(request.lamport),
+        if broadcasts.event_log().has_joined() {
+            broadcasts.event_log_mut().witness(request.lamport);
+        } else {
             // The peer initiated the first contact.
-            false => broadcasts.event_log_mut().record_join(request.lamport),
+            broadcasts.event_log_mut().record_join(request.lamport);
         }
 
         drop(broadcasts);
@@ -291,7 +292,7 @@ impl GossipEngine {
             lamport: broadcasts.event_log().lamport_clock(),
             events: broadcasts.event_log().missing_events(&request.events),
             events_wanted: events_wanted.take(crate::event::EVENTS_MAX).collect(),
-            keyring: self.shared.keys_for_outdated_member().filter(|_| old_key),
+            keyring: if old_key { self.shared.keys_for_outdated_member() } else { None },
         }
     }
 }

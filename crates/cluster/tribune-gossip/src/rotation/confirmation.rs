@@ -100,10 +100,13 @@ impl GossipPool {
             KeyringServerRequest::NewerKeys { .. } if self.shared.keyring_signals.is_managed() => {
                 Err("only enrolled hosts get the keys of this datacenter".to_owned())
             }
-            KeyringServerRequest::NewerKeys { known } => match known.iter().any(|key| key == keyring.primary()) {
-                true => Err("this server has no newer primary key".to_owned()),
-                false => Ok(encode_message(&keyring.keys().collect::<Vec<_>>())),
-            },
+            KeyringServerRequest::NewerKeys { known } => {
+                if known.iter().any(|key| key == keyring.primary()) {
+                    Err("this server has no newer primary key".to_owned())
+                } else {
+                    Ok(encode_message(&keyring.keys().collect::<Vec<_>>()))
+                }
+            }
         }
     }
 }
@@ -142,7 +145,10 @@ impl PoolShared {
     /// list is empty, which hints that the member should fetch the keys from them.
     pub(crate) fn keys_for_outdated_member(&self) -> Option<Vec<String>> {
         let keyring = self.stream_client.crypto.keyring()?;
-        Some(keyring.keys().filter(|_| self.keyring_servers.is_none()).map(str::to_owned).collect())
+        if self.keyring_servers.is_some() {
+            return Some(Vec::new());
+        }
+        Some(keyring.keys().map(str::to_owned).collect())
     }
 
     /// Handles a peer's report that the keys were rotated. The offered keys are trusted only if servers cannot be

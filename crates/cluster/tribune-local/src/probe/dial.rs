@@ -217,7 +217,11 @@ impl Dialer {
 
 /// Returns the host, without brackets, and the port, which may be empty. An empty host means this host.
 pub(super) fn split_host_port(address: &str) -> (&str, &str) {
-    let (host, port) = address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));
+    let (host, port) = match address.rsplit_once(':') {
+        // A final bracket means that the colon is part of an IPv6 address.
+        Some(parts) if !address.ends_with(']') => parts,
+        _ => (address, ""),
+    };
     match host.trim_matches(['[', ']']) {
         "" => ("127.0.0.1", port),
         host => (host, port),

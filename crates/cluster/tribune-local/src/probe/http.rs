@@ -85,8 +85,9 @@ impl HttpProbe<'_> {
     async fn follow_redirects(&mut self) -> Result<(), String> {
         for _ in 0..=REDIRECTS_MAX {
             let sent = self.send_request().await;
-            let Some(location) = self.response.redirect().filter(|_| !self.definition.disable_redirects) else {
-                return sent;
+            let location = match self.response.redirect() {
+                Some(location) if !self.definition.disable_redirects => location,
+                _ => return sent,
             };
             let redirect = std::mem::take(&mut self.response);
             if !matches!(redirect.status, Some(StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT)) {

@@ -43,15 +43,14 @@ impl ProbeTls {
         let versions = ClientConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
-        let verifier: Arc<dyn ServerCertVerifier> = match any_certificate {
-            true => Arc::new(AnyServerVerifier),
-            false => self.credentials.clone(),
-        };
+        let verifier: Arc<dyn ServerCertVerifier> =
+            if any_certificate { Arc::new(AnyServerVerifier) } else { self.credentials.clone() };
 
         let builder = versions.dangerous().with_custom_certificate_verifier(verifier);
-        let mut config = match self.presents_certificate {
-            true => builder.with_client_cert_resolver(self.credentials.clone()),
-            false => builder.with_no_client_auth(),
+        let mut config = if self.presents_certificate {
+            builder.with_client_cert_resolver(self.credentials.clone())
+        } else {
+            builder.with_no_client_auth()
         };
 
         // Disable resumption so that every probe verifies the current certificate.

@@ -25,9 +25,11 @@ impl LocalRegistry {
         for (spec, token) in imported.checks {
             let is_in_file =
                 self.view.check(spec.id.as_str()).is_some_and(|old| old.origin() == RegistrationOrigin::File);
+            if is_in_file {
+                continue;
+            }
             let has_owner = spec.service_id.as_ref().is_none_or(|id| self.view.service(id.as_str()).is_some());
             match spec.kind() {
-                _ if is_in_file => {}
                 Ok(kind) if has_owner => self.put_check(spec, kind, &Registrar::client(token), now, &mut put),
                 _ => warn!(check = %spec.id, "skipping an imported check whose service is not registered"),
             }

@@ -139,9 +139,10 @@ impl LocalRegistry {
     fn exact_state(&self, key: &FoldedName, now: Timestamp) -> Option<SavedCheckState> {
         self.view.checks.get(key).filter(|check| has_saved_state(check))?;
         let ScheduledMachine { machine, target, .. } = self.machines.get(key)?;
-        let expires = match machine.is_probed() {
-            true => now.saturating_add(2 * STATUS_REFRESH_INTERVAL),
-            false => machine.expires_at().unwrap_or_default(),
+        let expires = if machine.is_probed() {
+            now.saturating_add(2 * STATUS_REFRESH_INTERVAL)
+        } else {
+            machine.expires_at().unwrap_or_default()
         };
         Some(SavedCheckState {
             status: machine.status(),

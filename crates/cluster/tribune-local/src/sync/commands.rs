@@ -18,6 +18,14 @@ pub(super) struct SyncCommand {
     pub(super) token: SyncToken,
 }
 
+/// The properties that checks must have in common to share a command.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CheckBatchKey<'a> {
+    token: &'a SyncToken,
+    /// Whether these are node checks, which are written before the services of the same round.
+    precedes_services: bool,
+}
+
 /// Splits commands into batches that are written one after another, so that no instance is ever in the catalog without
 /// the checks of its node, or between an old check and its replacement.
 pub(super) fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 4] {
@@ -59,7 +67,7 @@ pub(super) fn build_commands(
 ) -> Vec<SyncCommand> {
     let mut commands = Vec::new();
     let has_services = keys.keys().any(|key| matches!(key, RegistryKey::Service(_)));
-    let mut checks: BTreeMap<(&SyncToken, bool), Vec<Check>> = BTreeMap::new();
+    let mut checks: BTreeMap<CheckBatchKey<'_>, Vec<Check>> = BTreeMap::new();
     for (key, token) in keys {
         match key {
             RegistryKey::Service(id) => {
@@ -70,7 +78,7 @@ pub(super) fn build_commands(
             RegistryKey::Check(id) => {
                 if let Some(check) = snapshot.checks.get(id) {
                     let precedes_services = has_services && check.spec.service_id.is_none();
-                    checks.entry((token, precedes_services)).or_default().push(check.to_check());
+                    checks.entry(CheckBatchKey { token, precedes_services }).or_default().push(check.to_check());
                 } else if let Ok(removed) = CheckId::new(id.as_str()) {
                     let command = deregister_command(node, AgentDeregistrationTarget::Check(removed));
                     commands.push(SyncCommand { command, token: token.clone() });
@@ -80,7 +88,7 @@ pub(super) fn build_commands(
     }
 
     // Checks with the same token share commands, so that many simultaneous results need few log entries.
-    for ((token, _), checks) in checks {
+    for (CheckBatchKey { token, .. }, checks) in checks {
         for chunk in checks.chunks(CHECKS_PER_COMMAND) {
             let command = reconcile::registration_command(node, true, None, chunk.to_vec());
             commands.push(SyncCommand { command, token: token.clone() });

@@ -81,14 +81,14 @@ impl AgentState {
                 None => None,
             };
             let mut put = PutResult::default();
-            match enable {
-                // The requester had permission for another service.
-                _ if owner != service.as_ref() => {}
-                true => {
+            // With another owner, the requester had permission for another service.
+            if owner == service.as_ref() {
+                if enable {
                     let spec = CheckSpec { is_adopted: true, ..spec };
                     registry.put_check(spec, CheckKind::Maintenance, &Registrar::client(None), now, &mut put);
+                } else {
+                    put.changed = registry.remove_check(&id.folded(), &mut put.ops, now);
                 }
-                false => put.changed = registry.remove_check(&id.folded(), &mut put.ops, now),
             }
             Some((put.changed, permit.submit(put.ops)))
         });

@@ -118,10 +118,10 @@ impl Replica {
         let status = self.replication_status()?;
         let number = status.find_server(id)?;
         if !status.voters.contains(&number) {
-            return match retain {
-                true => Ok(()),
-                false => self.change_membership(MembershipChange::RemoveNodes(BTreeSet::from([number])), false).await,
-            };
+            if retain {
+                return Ok(());
+            }
+            return self.change_membership(MembershipChange::RemoveNodes(BTreeSet::from([number])), false).await;
         }
 
         let mut voters = status.voters.clone();

@@ -86,9 +86,10 @@ pub(crate) enum LogDatabaseError {
 
 impl LogDatabaseError {
     pub(super) fn from_codec(description: &str, error: CodecError) -> Self {
-        match error.is_newer() {
-            true => Self::Version(format!("{description}: {error}")),
-            false => Self::Damaged(format!("{description}: {error}")),
+        if error.is_newer() {
+            Self::Version(format!("{description}: {error}"))
+        } else {
+            Self::Damaged(format!("{description}: {error}"))
         }
     }
 }
@@ -424,9 +425,10 @@ fn read_rows(read: &ReadTransaction, range: Range<u64>) -> Result<Vec<Entry>, Lo
 /// Checks that an entry is intact and of a supported version. Decoding every entry would take as long as replaying the
 /// log and is unnecessary: any entry that needs a newer version follows one that raises the feature level.
 fn verify_row(index: u64, bytes: &[u8]) -> Result<(), LogDatabaseError> {
-    match bytes.len() <= LEVEL_ENTRY_BYTES_MAX {
-        true => decode_row(index, bytes).map(drop),
-        false => codec::verify(bytes).map(drop).map_err(|error| entry_error(index, error)),
+    if bytes.len() <= LEVEL_ENTRY_BYTES_MAX {
+        decode_row(index, bytes).map(drop)
+    } else {
+        codec::verify(bytes).map(drop).map_err(|error| entry_error(index, error))
     }
 }
 

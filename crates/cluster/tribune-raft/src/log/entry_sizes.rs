@@ -46,10 +46,7 @@ impl EntrySizes {
     /// they already fit.
     pub(crate) fn newest_over_budget(&self, up_to: u64, bytes_max: u64) -> u64 {
         let too_much = self.bytes_before(up_to.saturating_add(1)).saturating_sub(bytes_max);
-        match too_much > self.begin {
-            true => self.first + self.ends.partition_point(|end| *end < too_much) as u64,
-            false => 0,
-        }
+        if too_much > self.begin { self.first + self.ends.partition_point(|end| *end < too_much) as u64 } else { 0 }
     }
 
     /// Returns the end at which the range's entries fit in `bytes_max`. Always keeps at least one entry.

@@ -204,10 +204,13 @@ impl Replica {
     /// Marks the log as complete if it is, and returns whether it did.
     async fn try_finish_recovery(&self, terms: &mut BTreeMap<u64, u64>) -> bool {
         let RecoveryState { status, is_learner, .. } = *self.0.recovery.state.lock();
-        let has_recovered = match status {
-            _ if is_learner => self.catch_up_as_learner().await,
-            LogStatus::Refilled(leader) => self.verify_leader(leader, terms).await,
-            LogStatus::Lost | LogStatus::Complete => false,
+        let has_recovered = if is_learner {
+            self.catch_up_as_learner().await
+        } else {
+            match status {
+                LogStatus::Refilled(leader) => self.verify_leader(leader, terms).await,
+                LogStatus::Lost | LogStatus::Complete => false,
+            }
         };
         let is_unchanged = |state: &RecoveryState| state.status == status && state.is_learner == is_learner;
         has_recovered && matches!(self.change_log_status(LogStatus::Complete, is_unchanged).await, Ok(true))

@@ -39,6 +39,15 @@ pub struct RecoveryReport {
     pub note: PathBuf,
 }
 
+/// A member of the last membership in a data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedServer {
+    /// The server's identity and address.
+    pub server: ServerInfo,
+    /// Whether the server counts towards the quorum.
+    pub is_voter: bool,
+}
+
 /// Rewrites the membership in `directory`, which belongs to server `own`, so that `servers` are the voters. The server
 /// must be stopped. Idempotent for the same list. Blocks the thread.
 ///
@@ -100,9 +109,8 @@ pub fn recover_membership(
     Ok(RecoveryReport { last: Index(last.index), term, note })
 }
 
-/// Returns the servers of the last membership in `directory`, each with whether it is a voter. Server `own` must be
-/// stopped. Blocks the thread.
-pub fn recorded_servers(directory: &Path, own: &str) -> Result<Vec<(ServerInfo, bool)>, ReplicaStartError> {
+/// Returns the servers of the last membership in `directory`. Server `own` must be stopped. Blocks the thread.
+pub fn recorded_servers(directory: &Path, own: &str) -> Result<Vec<RecordedServer>, ReplicaStartError> {
     let opened = RaftDataDirectory::open(directory, LogOptions::new(own))?;
     let entries = opened.disk.read_entries(0..u64::MAX);
     let entries = entries.map_err(|error| io_error("read", directory, std::io::Error::other(error)))?;
@@ -116,7 +124,10 @@ pub fn recorded_servers(directory: &Path, own: &str) -> Result<Vec<(ServerInfo, 
 
     let Some(membership) = membership else { return Ok(Vec::new()) };
     let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
-    Ok(membership.nodes().filter_map(|(id, node)| Some((node.server_info()?, is_voter(*id)))).collect())
+    let servers = membership
+        .nodes()
+        .filter_map(|(id, node)| Some(RecordedServer { server: node.server_info()?, is_voter: is_voter(*id) }));
+    Ok(servers.collect())
 }
 
 pub(super) fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartError> {

@@ -58,7 +58,10 @@ impl Replica {
             let metrics = self.0.metrics.borrow_watched();
             (metrics.vote, metrics.membership_config.membership().get_node(&target).cloned())
         };
-        let Some(node) = node.filter(|_| self.is_leader_now()) else { return };
+        let Some(node) = node else { return };
+        if !self.is_leader_now() {
+            return;
+        }
         let client = self.0.network.new_network_client(target, &node, RaftMethod::AppendEntries);
         if let Err(error) = Box::pin(self.send_whole_log(&client, vote)).await {
             self.0.client.report_throttled(&node.id, || {
@@ -128,7 +131,10 @@ impl Replica {
     async fn log_bounds_as_leader(&self, vote: Vote) -> Result<(LogId, Option<LogId>), RefillError> {
         let bounds = self.read_raft_state(move |state| {
             let leads = state.server_state.is_leader() && *state.vote_ref() == vote;
-            Some((*state.log_ids.last().filter(|_| leads)?, state.local_committed().copied()))
+            if !leads {
+                return None;
+            }
+            Some((*state.log_ids.last()?, state.local_committed().copied()))
         });
         bounds.await.map_err(failed)?.ok_or(RefillError::NotLeader)
     }

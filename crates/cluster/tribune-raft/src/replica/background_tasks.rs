@@ -150,18 +150,19 @@ fn report_divergence(index: u64, decided: bool, diverged: &[ServerInfo]) {
     for server in diverged {
         let name = &server.name;
         let id = &server.id;
-        match decided {
-            true => tracing::error!(
+        if decided {
+            tracing::error!(
                 %name, id, index,
                 "a server's state differs from that of the majority at the same index: stop that server, move its \
                  data directory aside and let it rejoin"
-            ),
-            false => tracing::error!(
+            );
+        } else {
+            tracing::error!(
                 %name, id, index,
                 "server states differ at the same index and none has a majority: compare each server's responses \
                  with ?stale, keep the correct one, move the other servers' data directories aside and let them \
                  rejoin"
-            ),
+            );
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::error::Error;
 /// Returns the entire state regardless of the topic. ACL filtering happens when the state is viewed.
 impl Catalog for Replica {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
-        self.stale_state().filter(|_| is_known(authority).is_ok())
+        if is_known(authority).is_ok() { self.stale_state() } else { None }
     }
 
     fn is_current(&self, _: &Topic, _: &Authority) -> bool {
@@ -110,7 +110,10 @@ fn command_author(command: &AgentCommand, authority: &Authority) -> Option<Chang
         AgentCommand::Leave(_) => true,
         AgentCommand::Deregister { .. } | AgentCommand::PutCoordinates(_) => false,
     };
-    let accessor = token.accessor.clone().filter(|_| is_requested)?;
+    if !is_requested {
+        return None;
+    }
+    let accessor = token.accessor.clone()?;
     Some(ChangeAuthor { accessor: Some(accessor), ..ChangeAuthor::default() })
 }
 

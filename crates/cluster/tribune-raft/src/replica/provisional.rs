@@ -189,9 +189,10 @@ impl Replica {
             sleep(CHECK_INTERVAL).await;
             let is_full = self.leader_status().known_leader && self.is_leader_full().await;
             let status = self.leader_status();
-            leaderless = match status.known_leader && !is_full {
-                true => status.staleness().min(self.0.config.contact_timeout()),
-                false => leaderless + CHECK_INTERVAL,
+            leaderless = if status.known_leader && !is_full {
+                status.staleness().min(self.0.config.contact_timeout())
+            } else {
+                leaderless + CHECK_INTERVAL
             };
             if leaderless >= timeout && self.may_have_provisional() {
                 return;
@@ -262,9 +263,10 @@ impl Replica {
             meta.leader_contact = current_at(status);
         }
         let log = self.state();
-        let touched = match is_catching_up || catalog.has_followed(&log) {
-            true => catalog.observe_members(members),
-            false => catalog.follow_log(&log, members),
+        let touched = if is_catching_up || catalog.has_followed(&log) {
+            catalog.observe_members(members)
+        } else {
+            catalog.follow_log(&log, members)
         };
         let is_renumbered = catalog.state().renumbered_at() != published.state.renumbered_at();
         slot.publish(meta, catalog);

@@ -132,9 +132,10 @@ impl Replica {
 
     /// Returns the read index for another server. Requests from all servers share one quorum round.
     pub(super) async fn read_index_for_others(&self, confirmed: bool) -> ReadIndexOutcome {
-        match self.is_certain_leader(confirmed) {
-            true => ReadIndexOutcome::From(self.0.network.visible_index.get()),
-            false => self.0.quorum_reads_for_others.next_result(|| self.read_index_as_leader(true)).await,
+        if self.is_certain_leader(confirmed) {
+            ReadIndexOutcome::From(self.0.network.visible_index.get())
+        } else {
+            self.0.quorum_reads_for_others.next_result(|| self.read_index_as_leader(true)).await
         }
     }
 

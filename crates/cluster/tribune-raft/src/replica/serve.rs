@@ -146,7 +146,10 @@ impl Replica {
         let received = tokio::time::Instant::now();
         let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
         let AppendEntriesCall { vote, to_voter, was_acknowledged, lacks_quorum, refill, .. } = call;
-        if let Some(request) = self.request_refill(to_voter).filter(|_| refill.is_none()) {
+        // `request_refill` comes first because it also records whether this server is a learner.
+        if let Some(request) = self.request_refill(to_voter)
+            && refill.is_none()
+        {
             return Ok(self.vote_superseding(vote.into()).map_or(request, AppendEntriesReply::HigherVote));
         }
         if !call.entries.is_empty() {
@@ -168,9 +171,8 @@ impl Replica {
         }
         if !lacks_quorum && !matches!(response, Err(AppendError::HigherVote(_))) {
             self.0.leader_contact.record_contact();
-            // A leader knows the commit index only once it has committed an entry of its own term.
-            if let Some(commit) = call.commit.filter(|commit| commit.term == vote.term && refill.is_none()) {
-                self.0.staleness.record_commit(commit.index, received);
+            if refill.is_none() {
+                self.record_leader_commit(call.commit, vote, received);
             }
         }
 
@@ -179,7 +181,7 @@ impl Replica {
                 if let Some(refill) = refill {
                     self.advance_refill(vote, refill, last).await?;
                 }
-                AppendEntriesReply::All { is_stale: self.0.staleness.elapsed().is_none_or(|it| it > STALENESS_MAX) }
+                AppendEntriesReply::All { is_stale: self.exceeds_staleness_max() }
             }
             Err(AppendError::Conflict { .. }) if to_voter && was_acknowledged => {
                 self.mark_reverted_log_lost().await?;
@@ -188,6 +190,19 @@ impl Replica {
             Err(AppendError::Conflict { .. }) => AppendEntriesReply::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendEntriesReply::HigherVote((&vote).into()),
         })
+    }
+
+    /// Records the commit index that the leader with `vote` has sent, from which this server measures its staleness.
+    fn record_leader_commit(&self, commit: Option<LogIdRecord>, vote: VoteRecord, received: tokio::time::Instant) {
+        // A leader knows the commit index only once it has committed an entry of its own term.
+        if let Some(commit) = commit.filter(|commit| commit.term == vote.term) {
+            self.0.staleness.record_commit(commit.index, received);
+        }
+    }
+
+    /// Returns whether this server's staleness is unknown or above [`STALENESS_MAX`].
+    fn exceeds_staleness_max(&self) -> bool {
+        self.0.staleness.elapsed().is_none_or(|it| it > STALENESS_MAX)
     }
 
     /// Holds back the response to a heartbeat while a log write hangs.
@@ -235,10 +250,7 @@ impl Replica {
         let mut request = VoteRequest::<TypeConfig>::new(vote.into(), last.map(Into::into));
         request.leadership_transfer_from = transfer_from.map(Into::into);
 
-        let response = match is_pre_vote {
-            true => self.0.raft.pre_vote(request).await,
-            false => self.0.raft.vote(request).await,
-        };
+        let response = if is_pre_vote { self.0.raft.pre_vote(request).await } else { self.0.raft.vote(request).await };
         let response = response.map_err(|error| self.stopped_serve_error(&error))?;
         Ok(VoteReply {
             vote: (&response.vote).into(),

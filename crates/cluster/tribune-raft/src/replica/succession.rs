@@ -20,6 +20,13 @@ pub(super) struct FailedTransfers {
     last: Option<Instant>,
 }
 
+impl FailedTransfers {
+    /// Returns whether the pause after the last of them still lasts.
+    fn is_recent(&self) -> bool {
+        self.last.is_some_and(|at| at.elapsed() < FAILED_TRANSFER_PAUSE)
+    }
+}
+
 impl Replica {
     /// Transfers leadership if another voter is better suited.
     pub(super) async fn yield_leadership(&self, failed: &mut FailedTransfers) {
@@ -29,7 +36,7 @@ impl Replica {
         }
         // A leader with a full disk rejects writes anyway, so it has nothing to lose.
         let is_tie_breaker = own == LeaderFitness::TieBreaker;
-        if is_tie_breaker && failed.last.is_some_and(|at| at.elapsed() < FAILED_TRANSFER_PAUSE) {
+        if is_tie_breaker && failed.is_recent() {
             return debug!("keeping leadership because a recent transfer has failed");
         }
 

@@ -108,9 +108,10 @@ impl Replica {
 
     /// Returns what the leader knows about a server.
     pub(crate) fn vitals_of(&self, id: &str) -> ServerVitals {
-        let (reported, round_trip) = match id == self.0.config.server.id {
-            true => (self.own_vitals(), SustainedLatency::default()),
-            false => self.0.vitals.followers.lock().get(id).copied().unwrap_or_default(),
+        let (reported, round_trip) = if id == self.0.config.server.id {
+            (self.own_vitals(), SustainedLatency::default())
+        } else {
+            self.0.vitals.followers.lock().get(id).copied().unwrap_or_default()
         };
         let has_diverged = self.0.diverged.load().iter().any(|server| server.id == id);
         let quota = reported.quota.or_else(|| self.0.quotas.of_follower(id));

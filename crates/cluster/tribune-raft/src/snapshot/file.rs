@@ -76,10 +76,7 @@ pub(crate) enum SnapshotReadError {
 
 impl From<CodecError> for SnapshotReadError {
     fn from(error: CodecError) -> Self {
-        match error.is_newer() {
-            true => Self::Version(error.to_string()),
-            false => Self::Damaged(error.to_string()),
-        }
+        if error.is_newer() { Self::Version(error.to_string()) } else { Self::Damaged(error.to_string()) }
     }
 }
 
@@ -345,10 +342,8 @@ pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, Sna
 
 /// Decodes and verifies chunks as the state that replaces the current one at `index`. Blocks the thread.
 pub(crate) fn decode_rebased_chunks(chunks: Vec<Bytes>, index: Index) -> Result<State, SnapshotReadError> {
-    let rebase = |record: SnapshotRecord| match Fault::RestoredUnchanged.is_planted() {
-        true => record,
-        false => record.rebased_to(index),
-    };
+    let rebase =
+        |record: SnapshotRecord| if Fault::RestoredUnchanged.is_planted() { record } else { record.rebased_to(index) };
     decode_changed_chunks(chunks, rebase).map(|decoded| State::clone(&decoded.snapshot))
 }
 

@@ -18,6 +18,13 @@ pub(crate) enum OutgoingSnapshot {
     Chunks(Vec<Bytes>),
 }
 
+/// The part of a snapshot that one call carries.
+#[derive(Debug)]
+pub(crate) struct OutgoingChunk {
+    pub(crate) bytes: Bytes,
+    pub(crate) is_last: bool,
+}
+
 impl OutgoingSnapshot {
     /// Opens the snapshot's file, falling back to the state if there is none. Blocks the thread.
     pub(crate) fn open(location: &SnapshotLocation, meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
@@ -42,21 +49,21 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the chunk that starts at `offset`, and whether it is the last. Blocks the thread.
-    pub(crate) fn read_chunk(&self, offset: u64) -> Result<(Bytes, bool), io::Error> {
+    /// Returns the chunk that starts at `offset`. Blocks the thread.
+    pub(crate) fn read_chunk(&self, offset: u64) -> Result<OutgoingChunk, io::Error> {
         match self {
             Self::File { file, length } => {
                 let left = length.checked_sub(offset).filter(|left| *left > 0).ok_or_else(offset_error)?;
                 let count = left.min(file::CHUNK_BYTES as u64);
                 let mut bytes = vec![0; count as usize];
                 file.read_exact_at(&mut bytes, offset)?;
-                Ok((bytes.into(), count == left))
+                Ok(OutgoingChunk { bytes: bytes.into(), is_last: count == left })
             }
             Self::Chunks(chunks) => {
                 let mut begins = 0;
                 for (index, chunk) in chunks.iter().enumerate() {
                     if begins == offset {
-                        return Ok((chunk.clone(), index + 1 == chunks.len()));
+                        return Ok(OutgoingChunk { bytes: chunk.clone(), is_last: index + 1 == chunks.len() });
                     }
                     begins += chunk.len() as u64;
                 }
@@ -79,9 +86,9 @@ mod tests {
     fn all(outgoing: &OutgoingSnapshot) -> Vec<u8> {
         let mut all = Vec::new();
         loop {
-            let (bytes, last) = outgoing.read_chunk(all.len() as u64).unwrap();
+            let OutgoingChunk { bytes, is_last } = outgoing.read_chunk(all.len() as u64).unwrap();
             all.extend_from_slice(&bytes);
-            if last {
+            if is_last {
                 return all;
             }
         }

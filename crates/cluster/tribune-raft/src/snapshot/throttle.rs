@@ -52,9 +52,10 @@ impl<'a> SnapshotPace<'a> {
     fn pause_after(&mut self, worked: Duration) -> Duration {
         let before = std::mem::replace(&mut self.log_bytes, self.growth.written_bytes());
         let has_room = || has_room_to_spare(self.directory, self.growth.next_snapshot_bytes_max());
-        match self.log_bytes > before && self.growth.is_short() && has_room() {
-            true => worked.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX),
-            false => Duration::ZERO,
+        if self.log_bytes > before && self.growth.is_short() && has_room() {
+            worked.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX)
+        } else {
+            Duration::ZERO
         }
     }
 }

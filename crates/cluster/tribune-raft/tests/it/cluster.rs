@@ -496,9 +496,10 @@ impl RaftTransport for TightTransport {
         until: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
-            match body.len() > 4 << 10 {
-                true => Err(CallError::Refused("no room".to_owned())),
-                false => self.0.call(to, method, body, until).await,
+            if body.len() > 4 << 10 {
+                Err(CallError::Refused("no room".to_owned()))
+            } else {
+                self.0.call(to, method, body, until).await
             }
         })
     }

@@ -18,10 +18,13 @@ const VALUE: usize = 100 << 10;
 fn taken(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries
-        .map(|path| match path.is_dir() {
-            true => taken(&path),
-            // A snapshot may just have given way to the next one.
-            false => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
+        .map(|path| {
+            if path.is_dir() {
+                taken(&path)
+            } else {
+                // A snapshot may just have given way to the next one.
+                fs::metadata(path).map_or(0, |file| file.blocks() * 512)
+            }
         })
         .sum()
 }

@@ -149,7 +149,9 @@ pub fn export_archive(
 
     // A secondary must not look bootstrapped, because it would then refuse to replicate after another import.
     let owns_acls = state.acl().bootstrapped() > Index(0) || state.federation().promotion().is_some();
-    if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now).filter(|_| owns_acls) {
+    if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now)
+        && owns_acls
+    {
         writer.put(record_type::INDEX, &record! {"Key": BOOTSTRAP_INDEX, "Value": bootstrapped});
     }
     let meta = ArchiveMeta::new(1, index, now.0, Vec::new());

@@ -370,9 +370,12 @@ impl ConsulImport {
             acl.keys().filter(|key| matches!(key, AclKey::AuthMethod(_))).cloned().collect();
         let has_method = |name: &str| methods.contains(&AclKey::AuthMethod(FoldedName::new(name)));
 
-        let without_method = |name: &str| match skipped_methods.contains(&FoldedName::new(name)) {
-            true => (Skipped, "their auth method was not imported"),
-            false => (Rejected, LOST),
+        let without_method = |name: &str| {
+            if skipped_methods.contains(&FoldedName::new(name)) {
+                (Skipped, "their auth method was not imported")
+            } else {
+                (Rejected, LOST)
+            }
         };
 
         // Roles sort before tokens.

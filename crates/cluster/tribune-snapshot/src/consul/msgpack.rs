@@ -114,9 +114,12 @@ pub(super) fn encode(value: &ConsulValue<'_>, out: &mut Vec<u8>) {
         out.extend_from_slice(argument);
     };
 
-    let mut put_length = |length: usize, short_max: usize, short: fn(u8) -> Marker, long: Marker| match length {
-        _ if length <= short_max => put(short(length as u8), &[]),
-        _ => put(long, &(length as u32).to_be_bytes()),
+    let mut put_length = |length: usize, short_max: usize, short: fn(u8) -> Marker, long: Marker| {
+        if length <= short_max {
+            put(short(length as u8), &[]);
+        } else {
+            put(long, &(length as u32).to_be_bytes());
+        }
     };
     match value {
         ConsulValue::Bytes(bytes) => {

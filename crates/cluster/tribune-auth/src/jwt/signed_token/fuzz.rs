@@ -33,7 +33,7 @@ fn fuzz_jwt_content() {
         let signature = BASE64_URL_SAFE_NO_PAD.encode(pair.sign(&random, message.as_bytes()).unwrap());
         let text = format!("{message}.{signature}");
         let Ok(token) = SignedToken::parse(&text) else { return false };
-        let expected = serde_json::from_slice::<Value>(claims).ok().filter(|_| token.algorithm == "ES256");
+        let expected = if token.algorithm == "ES256" { serde_json::from_slice::<Value>(claims).ok() } else { None };
         let verified = match token.verify(&keys, &JwtAlgorithm::ALL) {
             SignatureVerdict::Genuine(claims) => Some(claims),
             SignatureVerdict::OfUnknownKey | SignatureVerdict::Forged => None,

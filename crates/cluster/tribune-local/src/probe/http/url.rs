@@ -39,7 +39,8 @@ impl ProbeUrl {
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         let (login, authority) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (host, port) = split_host_port(authority);
-        let host = ascii_host(host).filter(|_| !authority.is_empty()).ok_or("the URL has no valid host")?;
+        let host = if authority.is_empty() { None } else { ascii_host(host) };
+        let host = host.ok_or("the URL has no valid host")?;
         let number: u16 = match port {
             "" if is_https => 443,
             "" => 80,

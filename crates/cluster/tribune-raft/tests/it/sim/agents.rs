@@ -60,9 +60,16 @@ struct LossyCatalog {
     rng: Mutex<StdRng>,
 }
 
+/// The server that a request has reached.
+struct ReachedServer {
+    server: Replica,
+    /// Whether its response will arrive.
+    arrives: bool,
+}
+
 impl LossyCatalog {
     /// Picks a server, preferably one that knows its leader, and decides whether its response will arrive.
-    fn reach(&self) -> Result<(Replica, bool), CallError> {
+    fn reach(&self) -> Result<ReachedServer, CallError> {
         let mut rng = self.rng.lock();
         let mut servers: Vec<Replica> = self.servers.lock().values().cloned().collect();
         if servers.iter().any(|server| server.leader_status().known_leader) {
@@ -73,11 +80,12 @@ impl LossyCatalog {
         self.reach_server(servers.get(at).cloned())
     }
 
-    fn reach_server(&self, server: Option<Replica>) -> Result<(Replica, bool), CallError> {
+    fn reach_server(&self, server: Option<Replica>) -> Result<ReachedServer, CallError> {
         let arrives = || !self.is_lossy.load(Ordering::Relaxed) || self.rng.lock().random_range(0..100) >= LOST;
-        let reached = server.filter(|_| arrives());
-        let unreachable = || CallError::NotSent("no server was reached".to_owned());
-        Ok((reached.ok_or_else(unreachable)?, arrives()))
+        match server {
+            Some(server) if arrives() => Ok(ReachedServer { server, arrives: arrives() }),
+            _ => Err(CallError::NotSent("no server was reached".to_owned())),
+        }
     }
 }
 
@@ -85,7 +93,7 @@ impl LossyCatalog {
 struct LossyTarget(Arc<LossyCatalog>, usize);
 
 impl LossyTarget {
-    fn reach(&self) -> Result<(Replica, bool), CallError> {
+    fn reach(&self) -> Result<ReachedServer, CallError> {
         let server = self.0.servers.lock().get(&self.1).cloned();
         self.0.reach_server(server)
     }
@@ -98,7 +106,7 @@ impl SyncTarget for LossyTarget {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
         Box::pin(async move {
-            let (server, arrives) = self.reach()?;
+            let ReachedServer { server, arrives } = self.reach()?;
             let state = server.discovery().read_node(node, authority).await?;
             if arrives { Ok(state) } else { Err(lost_response()) }
         })
@@ -110,7 +118,7 @@ impl SyncTarget for LossyTarget {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
-            let (server, arrives) = self.reach()?;
+            let ReachedServer { server, arrives } = self.reach()?;
             let outcome = server.discovery().write(command, authority).await?;
             if arrives { Ok(outcome) } else { Err(lost_response()) }
         })
@@ -137,7 +145,7 @@ impl Catalog for LossyCatalog {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
         Box::pin(async move {
-            let (server, arrives) = self.reach()?;
+            let ReachedServer { server, arrives } = self.reach()?;
             let state = Catalog::read(&server, topic, consistency, authority).await?;
             if arrives { Ok(state) } else { Err(lost_response()) }
         })
@@ -150,7 +158,7 @@ impl Catalog for LossyCatalog {
         wait: Duration,
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
-        Box::pin(async move { self.reach()?.0.wait_for_change(topic, after, wait, authority).await })
+        Box::pin(async move { self.reach()?.server.wait_for_change(topic, after, wait, authority).await })
     }
 
     fn propose<'a>(
@@ -159,7 +167,7 @@ impl Catalog for LossyCatalog {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
-            let (server, arrives) = self.reach()?;
+            let ReachedServer { server, arrives } = self.reach()?;
             let outcome = Catalog::propose(&server, command, authority).await?;
             if arrives { Ok(outcome) } else { Err(lost_response()) }
         })

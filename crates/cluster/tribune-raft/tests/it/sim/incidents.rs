@@ -117,9 +117,10 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
     let victim = *majority.choose(rng).unwrap();
     simulation.note(&format!("incident: {fault:?} on server {victim} while {minority:?} are down"));
     for number in minority {
-        match rng.random() {
-            true => simulation.crash(*number).await,
-            false => chaos::isolate(simulation, *number),
+        if rng.random() {
+            simulation.crash(*number).await;
+        } else {
+            chaos::isolate(simulation, *number);
         }
     }
 

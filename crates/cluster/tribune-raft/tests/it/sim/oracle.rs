@@ -81,18 +81,16 @@ impl Oracle {
     /// Promise: one leader per term.
     pub(crate) fn check_leader(&mut self, term: u64, server: &str) -> Result<(), Violation> {
         let leader = self.leaders.entry(term).or_insert_with(|| server.to_owned());
-        match leader == server {
-            true => Ok(()),
-            false => Err(format!("BROKEN: {leader} and {server} both lead in term {term}")),
-        }
+        if leader == server { Ok(()) } else { Err(format!("BROKEN: {leader} and {server} both lead in term {term}")) }
     }
 
     /// Promise: servers that have applied the same entries have the same state.
     pub(crate) fn check_hash(&mut self, index: u64, hash: String, server: &str) -> Result<(), Violation> {
         let (known, first) = self.hashes.entry(index).or_insert_with(|| (hash.clone(), server.to_owned()));
-        match *known == hash {
-            true => Ok(()),
-            false => Err(format!("BROKEN: {first} and {server} have different states at index {index}")),
+        if *known == hash {
+            Ok(())
+        } else {
+            Err(format!("BROKEN: {first} and {server} have different states at index {index}"))
         }
     }
 

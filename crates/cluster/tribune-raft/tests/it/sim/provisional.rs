@@ -57,9 +57,10 @@ fn check_log(log: &State) -> Result<(), Violation> {
     let mut checks = log.view(&Authority::Unrestricted).checks().map(|it| it.check);
     let has_provisional_check =
         checks.any(|it| it.value.id.as_str().starts_with(REACHABLE_PREFIX) || it.modified > log.index());
-    match log.is_provisional() || has_provisional_check {
-        true => Err(format!("BROKEN: the log's state at {} has provisional data", log.index())),
-        false => Ok(()),
+    if log.is_provisional() || has_provisional_check {
+        Err(format!("BROKEN: the log's state at {} has provisional data", log.index()))
+    } else {
+        Ok(())
     }
 }
 

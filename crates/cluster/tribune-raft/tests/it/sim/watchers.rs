@@ -52,9 +52,10 @@ impl WatcherOracle {
         let follows = |old, new, at: Index| old < new || (old == new && self.shifts.contains(&at));
         let is_another = older.is_none_or(|(_, older)| follows(*older, size, index))
             && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
-        match is_another {
-            true => Ok(()),
-            false => Err(format!("BROKEN: the watcher of {topic:?} received {size} as a change at {index}")),
+        if is_another {
+            Ok(())
+        } else {
+            Err(format!("BROKEN: the watcher of {topic:?} received {size} as a change at {index}"))
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use tribune_agent::data_dir::{DataDir, RAFT_DIR};
 use tribune_core::NodeName;
-use tribune_raft::ServerInfo;
+use tribune_raft::{RecordedServer, ServerInfo};
 
 use crate::cli::output::{CommandResult, succeed_with};
 
@@ -71,8 +71,8 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
 }
 
 /// Refuses a list that would split a working cluster in two, or wait for a server that does not exist.
-fn check_survivors(recorded: &[(ServerInfo, bool)], survivors: &[ServerInfo]) -> anyhow::Result<()> {
-    let known: Vec<&str> = recorded.iter().map(|(server, _)| server.id.as_str()).collect();
+fn check_survivors(recorded: &[RecordedServer], survivors: &[ServerInfo]) -> anyhow::Result<()> {
+    let known: Vec<&str> = recorded.iter().map(|it| it.server.id.as_str()).collect();
     if let Some(unknown) = survivors.iter().find(|it| !known.is_empty() && !known.contains(&it.id.as_str())) {
         bail!(
             "{} is not one of the known servers ({}). Nothing was changed. Correct the ID, or use -force.",
@@ -81,7 +81,7 @@ fn check_survivors(recorded: &[(ServerInfo, bool)], survivors: &[ServerInfo]) ->
         );
     }
 
-    let voters = || recorded.iter().filter(|(_, is_voter)| *is_voter).map(|(server, _)| server.address);
+    let voters = || recorded.iter().filter(|it| it.is_voter).map(|it| it.server.address);
     let running = voters().filter(|address| TcpStream::connect_timeout(address, PROBE_TIMEOUT).is_ok());
     let running: Vec<String> = running.map(|address| address.to_string()).collect();
     if running.len() > voters().count() / 2 {
