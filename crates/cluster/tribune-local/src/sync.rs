@@ -12,6 +12,7 @@ mod maintenance;
 mod progress;
 mod provisional;
 mod restart_grace;
+mod schedule;
 mod write_order;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ use tribune_core::membership::is_marked_alive;
 use tribune_core::reconcile::{self, DesiredCheck, DesiredNode, ReconcilePlan};
 use tribune_core::state::View;
 use tribune_core::{
-    AgentCommand, Authority, Backoff, CallError, CheckKind, CommandOutcome, CommandRefusal, HealthStatus, Node, State,
+    AgentCommand, Authority, CallError, CheckKind, CommandOutcome, CommandRefusal, HealthStatus, Node, State,
     SyncTarget,
 };
 
@@ -40,6 +41,7 @@ use commands::{
     SyncCommand, build_commands, in_write_order, is_node_record, keys_of, log_command, needs_earlier_batches,
     report_denial, same_but_outputs,
 };
+use schedule::{RETRY_MIN, SyncSchedule, SyncScope};
 
 pub use expiry_mark::EXPIRY_MARK_PREFIX;
 pub use progress::{SYNC_STALL_TIMEOUT, SyncProgress};
@@ -52,21 +54,8 @@ pub(crate) use write_order::WriteOrder;
 /// from each of a thousand agents.
 const PROPOSALS_MAX: usize = 32;
 
-/// Initial and maximum retry backoff. The maximum is scaled by datacenter size.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(15);
-
 /// Datacenters up to this size run one full sync per interval. Each doubling in size adds one interval.
 const NODES_PER_SCALE: usize = 128;
-
-/// What a round of the sync covers.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SyncScope {
-    /// The registrations that are known to have changed.
-    Changes,
-    /// Also every difference that a comparison with the catalog finds.
-    Full,
-}
 
 /// A guard for keys being synced. Keys that remain on drop, after cancellation or a failed catalog write, are marked
 /// dirty again.
@@ -432,19 +421,14 @@ impl AgentState {
 
 /// Keeps the catalog in sync until it is stopped.
 pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
-    let mut full_at = Instant::now();
-    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-    // After a failure, when to retry if a server has a provisional catalog. It counts from the start of the failed
-    // round, which that server held while it waited for a leader. A new leader therefore finds a round waiting.
-    let mut early_retry_at = None;
+    let scale = |span: Duration| state.scale_interval(span);
+    let jitter = |span: Duration| add_jitter(state, span);
+    let mut schedule = SyncSchedule::new(Instant::now());
     loop {
-        if let Some(retry_at) = early_retry_at
-            && !state.provisional_targets.borrow().is_empty()
-        {
-            full_at = full_at.min(retry_at);
+        if !state.provisional_targets.borrow().is_empty() {
+            schedule.note_provisional_catalog();
         }
-        // During a pause, a round that is overdue would make this loop spin.
-        let next = if state.is_paused() { Instant::now() + RETRY_MIN } else { next_round(state, full_at) };
+        let next = next_wake(state, &schedule);
         tokio::select! {
             () = stop.cancelled() => return,
             () = state.sync_wanted.notified() => {}
@@ -452,65 +436,74 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         }
 
         if state.sync_failed.swap(false, Ordering::AcqRel) {
-            // A catalog write just failed. Schedule a full sync after a backoff.
-            backoff.set_max(state.scale_interval(RETRY_MAX));
-            full_at = full_at.min(Instant::now() + add_jitter(state, backoff.next_delay()));
-            if early_retry_at.is_none() {
-                early_retry_at = Some(Instant::now() + state.scale_interval(RETRY_MIN));
-            }
+            debug!("scheduling a full sync after a backoff because a write to the catalog has failed");
+            schedule.note_failed_write(Instant::now(), scale, jitter);
             continue;
         }
         if state.is_paused() {
             continue;
         }
+        if state.full_sync_wanted.swap(false, Ordering::AcqRel) {
+            debug!("starting a full sync on request");
+            schedule.want_full_sync();
+        }
 
-        let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
         let started = Instant::now();
-        let scope = if is_wanted || full_at <= started { SyncScope::Full } else { SyncScope::Changes };
+        let scope = schedule.start_round(started);
         // Rounds are numbered, so that `wait_for_sync` can wait for one that started after its call.
         let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
         let round = run_round(state, scope);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
-        if scope == SyncScope::Full && state.is_paused() {
-            // The pause may have deferred its writes, and a failed node waits for a complete one.
-            state.full_sync_wanted.store(true, Ordering::Release);
-        } else if scope == SyncScope::Full && matches!(synced, Ok(()) | Err(CallError::Refused(_))) {
-            // One registration that the servers will never accept must not keep the whole node out of service.
-            state.sync_progress.lock().note_full_sync();
+        if scope == SyncScope::Full {
+            record_full_sync(state, &mut schedule, &synced);
         }
         state.round_ended.send_replace(number);
-        match synced {
-            Ok(()) if scope == SyncScope::Changes => {}
-            Ok(()) => {
-                early_retry_at = None;
-                // A round also succeeds if the node's record was rejected, and that retry must keep backing off.
-                if !state.sync_failed.load(Ordering::Acquire) {
-                    backoff.reset();
-                }
-                let interval = add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
-                full_at = state.restart_grace.next_full_sync(started, Instant::now() + interval);
+
+        match (synced, scope) {
+            (Ok(()), SyncScope::Changes) => {}
+            (Ok(()), SyncScope::Full) => {
+                let has_failed_write = state.sync_failed.load(Ordering::Acquire);
+                let interval = jitter(scale(state.config.checks.ae_interval));
+                let next_at = state.restart_grace.next_full_sync(started, Instant::now() + interval);
+                schedule.note_full_sync(next_at, has_failed_write);
             }
-            Err(error) => {
-                let progress = *state.sync_progress.lock();
-                // An agent that has just started has not found its servers yet.
-                if matches!(error, CallError::NotSent(_)) && !progress.has_synced && !progress.is_stalled() {
-                    debug!(error = error.reason(), "failed to sync remote state while starting");
-                } else {
-                    warn!(error = error.reason(), "failed to sync remote state");
-                }
-                full_at = Instant::now() + add_jitter(state, backoff.delay());
-                early_retry_at = Some(started + state.scale_interval(RETRY_MIN));
+            (Err(error), _) => {
+                log_failed_round(state, &error);
+                schedule.note_failed_round(started, Instant::now(), scale, jitter);
             }
         }
     }
 }
 
-/// Returns when the next full sync or deferred output is due.
-fn next_round(state: &AgentState, full_at: Instant) -> Instant {
+/// Returns when the sync has to wake up without being notified.
+fn next_wake(state: &AgentState, schedule: &SyncSchedule) -> Instant {
+    if state.is_paused() {
+        // During a pause, a round that is overdue would make the loop spin.
+        return Instant::now() + RETRY_MIN;
+    }
     let output_due = state.update_registry(|registry, _| registry.next_output_due());
-    match output_due {
-        Some(due) => state.clock.instant_of(due).min(full_at),
-        None => full_at,
+    schedule.next_round_at(output_due.map(|due| state.clock.instant_of(due)))
+}
+
+/// Counts a full sync that has just ended as progress, if it was complete. One that met a pause is repeated instead.
+fn record_full_sync(state: &AgentState, schedule: &mut SyncSchedule, synced: &Result<(), CallError>) {
+    if state.is_paused() {
+        // The pause may have deferred its writes, and a failed node waits for a complete one.
+        debug!("repeating the full sync after the pause");
+        schedule.want_full_sync();
+    } else if matches!(synced, Ok(()) | Err(CallError::Refused(_))) {
+        // One registration that the servers will never accept must not keep the whole node out of service.
+        state.sync_progress.lock().note_full_sync();
+    }
+}
+
+fn log_failed_round(state: &AgentState, error: &CallError) {
+    let progress = *state.sync_progress.lock();
+    // An agent that has just started has not found its servers yet.
+    if matches!(error, CallError::NotSent(_)) && !progress.has_synced && !progress.is_stalled() {
+        debug!(error = error.reason(), "failed to sync remote state while starting");
+    } else {
+        warn!(error = error.reason(), "failed to sync remote state");
     }
 }
 
