@@ -5,6 +5,7 @@
 //! Changes to persist are returned as store operations.
 
 mod aliases;
+mod check_put;
 mod checks;
 mod ephemeral;
 mod import;

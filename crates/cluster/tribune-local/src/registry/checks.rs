@@ -7,8 +7,10 @@ use tracing::{debug, warn};
 use tribune_core::check::{CheckChange, ProbeObservation};
 use tribune_core::{CheckKind, CheckMachine, CheckSpec, FoldedName, HealthStatus, Timestamp};
 
+use super::check_put::{CarriedStatus, CheckPut, IncomingCheck};
 use super::saved_states::has_saved_state;
 use super::{LocalRegistry, PutResult, RegistryKey, ScheduledMachine};
+use crate::error::Error;
 use crate::probe::docker;
 use crate::snapshot::{NODE_OWNER, RegisteredCheck, Registrar, RegistrationOrigin};
 use crate::store::{SavedCheckState, StoreOperation};
@@ -38,64 +40,54 @@ impl LocalRegistry {
         put: &mut PutResult,
     ) {
         let key = spec.id.folded();
-        let old = self.view.checks.get(&key).cloned();
         let target = self.target_of(&spec);
-        let is_retargeted = self.machines.get(&key).is_some_and(|old| old.target != target);
-        if !is_retargeted && old.as_ref().is_some_and(|old| *old.spec == spec && old.registrar == *registrar) {
-            let key = RegistryKey::Check(key);
-            if self.unsaved.remove(&key) {
-                put.ops.extend(self.operations_to_save(&key));
+        let new = IncomingCheck { spec, kind, registrar, target };
+        let old = self.view.checks.get(&key).cloned();
+        let old_target = self.machines.get(&key).map(|old| old.target);
+        match CheckPut::decide(&new, old.as_deref(), old_target) {
+            CheckPut::Unchanged => {
+                // Registering again retries a disk write that has failed.
+                let key = RegistryKey::Check(key);
+                if self.unsaved.remove(&key) {
+                    put.ops.extend(self.operations_to_save(&key));
+                }
             }
-            return;
-        }
-
-        let was_as_good = |old: &RegisteredCheck| old.spec.fault.is_none() && old.registrar.origin == registrar.origin;
-        if spec.fault.is_some() && old.as_ref().is_some_and(|old| was_as_good(old)) {
-            // An invalid definition in a reload does not stop the running check.
-            return;
-        }
-
-        match (registrar.origin, &old) {
-            (RegistrationOrigin::Api, _) => {
-                put.ops.push(StoreOperation::PutCheck(Box::new(spec.clone()), registrar.token.clone()));
+            CheckPut::KeepRunning => {
+                debug!(check = %new.spec.id, "keeping the running check because its new definition is invalid");
             }
-            (RegistrationOrigin::File, Some(old)) if old.registrar.origin == RegistrationOrigin::Api => {
-                put.ops.push(StoreOperation::RemoveCheck(key.clone()));
-            }
-            (RegistrationOrigin::File | RegistrationOrigin::Ephemeral, _) => {}
+            CheckPut::Replace { carried } => self.replace_check(new, old.as_deref(), carried, now, put),
         }
+    }
 
+    /// Stops the `old` check, if there is one, and starts the `new` one.
+    fn replace_check(
+        &mut self,
+        new: IncomingCheck<'_>,
+        old: Option<&RegisteredCheck>,
+        carried: CarriedStatus,
+        now: Timestamp,
+        put: &mut PutResult,
+    ) {
+        put.ops.extend(new.store_operation(old));
         put.changed = true;
+
+        let IncomingCheck { spec, kind, registrar, target } = new;
+        let key = spec.id.folded();
         let refusal = self.settings.scripts.refusal(kind, registrar.origin);
         // A forbidden check is never scheduled.
         let schedule = if refusal.is_some() { CheckKind::Maintenance } else { kind };
         let offset = self.first_probe_offset(&spec, schedule);
         let mut machine = CheckMachine::new(&spec, schedule, now, offset);
         let replaced = self.machines.get(&key);
-        let was_resumed = !is_retargeted && replaced.is_some_and(|old| old.is_resumed);
+        let was_resumed = carried != CarriedStatus::OfOtherTarget && replaced.is_some_and(|old| old.is_resumed);
         let (alerted, logged) = replaced.map_or((false, None), |machine| (machine.alerted, machine.logged));
-        if let Some(old) = &old {
-            if old.spec.fault.is_none() && !is_retargeted {
-                machine.report(now, old.status, old.output.clone());
-            }
+        if let Some(old) = old {
             self.stop_check(&key, old);
         }
 
-        let mut saved = self.states_to_resume.remove(&key);
-        let of_other_target = saved.take_if(|saved| saved.target.is_some_and(|saved| saved != target));
-        if is_retargeted || of_other_target.is_some() {
-            debug!(check = %spec.id, "discarding the status of the check because its target has changed");
-            machine.probe_now(now);
-        }
-        let is_resumed = was_resumed || saved.is_some();
-        let saved_until = saved.as_ref().map(|saved| saved.expires);
-        if let Some(saved) = saved {
-            self.resume_check(&mut machine, saved, now);
-        }
-
-        let fault = spec.fault.as_ref().map(ToString::to_string);
-        let obstacle = fault.or(refusal.map(|refusal| refusal.to_string())).or_else(|| docker::find_obstacle(kind));
-        if let Some(reason) = obstacle {
+        let saved_until = self.inherit_status(&mut machine, &spec, target, carried, now);
+        let is_resumed = was_resumed || saved_until.is_some();
+        if let Some(reason) = obstacle_of(&spec, kind, refusal) {
             warn!(check = %spec.id, why = %reason, "cannot run check, marking it critical");
             machine.report(now, HealthStatus::Critical, Arc::from(reason));
         }
@@ -130,6 +122,34 @@ impl LocalRegistry {
         self.schedule_check(&key);
         self.add_alias(&key, now);
         self.refresh_aliases(owner.as_ref(), now);
+    }
+
+    /// Gives a new state machine the status of the replaced check or the one from before the restart, unless that is
+    /// about another target. Returns when the saved state expires, if the check has resumed one.
+    fn inherit_status(
+        &mut self,
+        machine: &mut CheckMachine,
+        spec: &CheckSpec,
+        target: u64,
+        carried: CarriedStatus,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let is_retargeted = carried == CarriedStatus::OfOtherTarget;
+        if let CarriedStatus::Current { status, output } = carried {
+            machine.report(now, status, output);
+        }
+
+        let mut saved = self.states_to_resume.remove(&spec.id.folded());
+        let of_other_target = saved.take_if(|saved| saved.target.is_some_and(|saved| saved != target));
+        if is_retargeted || of_other_target.is_some() {
+            debug!(check = %spec.id, "discarding the status of the check because its target has changed");
+            machine.probe_now(now);
+        }
+
+        let saved = saved?;
+        let expires = saved.expires;
+        self.resume_check(machine, saved, now);
+        Some(expires)
     }
 
     /// Starts those checks of a service anew whose status is about its former address. Its definition may omit them.
@@ -311,6 +331,17 @@ impl LocalRegistry {
             Some(interval) if kind.is_probed() => self.jitter.random_part(interval),
             _ => Duration::ZERO,
         }
+    }
+}
+
+/// Returns why a check cannot run: its definition is invalid, the script policy refuses it, or Docker is missing.
+fn obstacle_of(spec: &CheckSpec, kind: CheckKind, refusal: Option<Error>) -> Option<String> {
+    if let Some(fault) = &spec.fault {
+        return Some(fault.to_string());
+    }
+    match refusal {
+        Some(refusal) => Some(refusal.to_string()),
+        None => docker::find_obstacle(kind),
     }
 }
 
