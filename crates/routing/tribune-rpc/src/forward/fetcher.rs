@@ -6,16 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::{debug, field};
-use tribune_api::ApiError;
 use tribune_api::headers::{self, CacheControl};
-use tribune_api::read_scope::is_served_from_remote_cache;
-use tribune_api::routes::{ResponseReuse, RouteKind};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 use tribune_core::cache_rule::UNVERIFIED_MAX;
@@ -24,6 +21,7 @@ use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
 use crate::forward::buffered_response::ForwardedResponse;
 use crate::forward::cache::{CURRENT_AGE_MAX, DEFAULT_AGE_MAX, ForwardCache};
 use crate::forward::cache_refresher::CacheRefresher;
+use crate::forward::cache_use::{CacheUse, FetchMode, ShareableRequest};
 use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
@@ -134,31 +132,6 @@ pub struct ResponseFetcher {
     deltas: Option<DeltaReceiver>,
     refresher: CacheRefresher,
     config: ForwardingConfig,
-}
-
-/// A request's cache key and freshness requirements.
-struct ShareableRequest {
-    key: ForwardCacheKey,
-    mode: FetchMode,
-    /// Whether a stale response may be served if the fetch fails.
-    allows_stale: bool,
-    /// The client's limits for that response.
-    stale_limits: CacheControl,
-    /// The age limit of that response if the client sets none.
-    stale_max: Duration,
-    /// Whether the client accepts data that was already stale at the server.
-    is_stale_read: bool,
-    /// Whether its response is cached. This includes requests that are never served from the cache, such as blocking
-    /// queries, because the client must not get older data later.
-    is_reusable: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum FetchMode {
-    /// Fetch a new response. A read that must observe all earlier writes joins only calls that have not started.
-    New(JoinPolicy),
-    /// Accept a cached response within these bounds.
-    Cached(CacheControl),
 }
 
 /// A cached response that may stand in for the servers.
@@ -478,84 +451,18 @@ impl ResponseFetcher {
         datacenter: &DatacenterName,
         forwarded: &ForwardedRequest,
     ) -> Result<Option<ShareableRequest>, ForwardError> {
-        let reuse = forwarded.target.route().reuse;
-        let unshared = reuse == ResponseReuse::Never;
-        if forwarded.method != Method::GET || unshared || forwarded.is_endless() || !forwarded.body.is_empty() {
-            return Ok(None);
-        }
+        let Some(cache_use) = CacheUse::of(forwarded, &self.config) else { return Ok(None) };
 
-        let query = &forwarded.query;
-        let waits = matches!(forwarded.kind, RequestKind::Wait(_));
-        // Each request that follows the history has a new cursor, so its response would only evict others.
-        let may_be_cached =
-            reuse == ResponseReuse::Cached && !(waits && forwarded.target.route().kind == RouteKind::History);
-        let is_consistent = query.has_flag("consistent");
-        let wants_cached =
-            may_be_cached && query.has_flag("cached") && !is_consistent && forwarded.entry_settings().use_cache;
-        let accepts_cached = wants_cached && !waits;
-        let uses_cache = wants_cached || (may_be_cached && self.config.caches_catalog_responses);
-
-        // Without a version of the token, a cached response could outlive its permissions.
         let token = forwarded.token();
         let mut version = self.transport.token_version(datacenter, &token);
-        // Nothing would report a revocation for a response that is not refreshed.
-        let may_be_unwatched = accepts_cached && self.refresher.is_full();
-        if (version.is_none() && uses_cache) || may_be_unwatched {
+        if cache_use.needs_token_resolved(version, || self.refresher.is_full()) {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
             if version.is_none() {
                 debug!(%datacenter, "bypassing the response cache because the token could not be confirmed");
             }
         }
-
-        let is_delegated = self.is_cached_by_server(forwarded);
-        let mut stale_limits = CacheControl::default();
-        let mut stale_max = self.config.stale_max;
-        if accepts_cached {
-            stale_limits = cache_control(&forwarded.headers)?;
-        } else if let Ok(Some(max_stale)) = query.parse_max_stale() {
-            // A server enforces this limit, so the response that stands in for a server must respect it too.
-            stale_limits.stale_if_error = Some(max_stale);
-        } else {
-            stale_max = stale_max.max(forwarded.entry_settings().discovery_max_stale.unwrap_or_default());
-        }
-        let mode = if accepts_cached && version.is_some() && !is_delegated {
-            FetchMode::Cached(stale_limits)
-        } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
-            // The client accepts a response from before its request.
-            FetchMode::New(JoinPolicy::Any)
-        } else {
-            FetchMode::New(JoinPolicy::NotStarted)
-        };
-
-        if is_delegated {
-            debug!(%datacenter, "leaving the cache policy to the server, which alone knows the age of remote data");
-        }
-        let key = ForwardCacheKey::of_request(datacenter, version, forwarded, wants_cached);
-        let is_reusable = uses_cache && version.is_some();
-        let allows_stale = is_reusable && !waits && !is_consistent;
-        let is_stale_read = wants_cached || query.has_flag("stale") || forwarded.is_stale_discovery();
-        Ok(Some(ShareableRequest { key, mode, allows_stale, stale_limits, stale_max, is_stale_read, is_reusable }))
-    }
-
-    /// Returns whether the responding server builds the response from its cache of other datacenters. Only that server
-    /// knows the age of the data, so a copy here is never fresh.
-    fn is_cached_by_server(&self, forwarded: &ForwardedRequest) -> bool {
-        let query = &forwarded.query;
-        let is_mirrored = || {
-            self.config.caches_catalog_responses
-                && forwarded.names_other_datacenter()
-                && is_served_from_remote_cache(forwarded.target.route(), query)
-        };
-        query.sameness_group().is_some() || query.names_all_datacenters() || is_mirrored()
-    }
-}
-
-fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
-    match headers.get(header::CACHE_CONTROL).map(HeaderValue::to_str) {
-        None => Ok(CacheControl::default()),
-        Some(Ok(text)) => CacheControl::parse(text),
-        Some(Err(_)) => Err(ApiError::bad_request("Invalid Cache-Control header.")),
+        Ok(Some(ShareableRequest::new(datacenter, forwarded, cache_use, version, &self.config)?))
     }
 }
 
