@@ -1,14 +1,16 @@
 //! What a local caller may read of a copy: what its rules allow in the source's scope, after the ACL changes
 //! that the source has and this datacenter lacks.
 
+mod copy_acls;
+
 use std::sync::Arc;
 
-use tribune_core::acl::{PermissionDenied, Resource, TokenSecret};
-use tribune_core::state::{AccessScope, AclLag, AclLagEffect};
+use tribune_core::acl::{DelegatedRules, PermissionDenied, Resource, TokenSecret};
+use tribune_core::state::{AccessScope, AclLag};
 use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, State, Timestamp, TokenSource, Topic};
 use tribune_rpc::calls::leaderless_error;
-use tribune_rpc::forward::error::ForwardError;
 
+use self::copy_acls::CopyAcls;
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, LocalAclTerms, MirrorEvent};
 use super::failure::MirrorReadError;
@@ -68,59 +70,57 @@ impl CatalogMirror {
         let Some(default) = default else { return Ok(CopyReader::unrevised(Authority::Anonymous)) };
         let state = self.local_state().ok_or_else(|| MirrorReadError::Token(leaderless_error()))?;
         let scope = AccessScope { datacenter: datacenter.clone(), default };
-        let has_same_origin = header.is_none_or(|header| header.acl_origin.as_ref() == state.federation().acl_origin());
-        let lag = mirror.copy().lag().filter(|lag| has_same_origin && !self.has_caught_up(&state, lag));
-        if let Some(TokenSource::Delegated(rules)) = caller.source()
-            && let Some(authority) = rules.authority_in(&scope)
-        {
-            let Some(primary) = self.0.forwarder.topology().acl_primary() else {
-                return Ok(CopyReader::unrevised(authority));
-            };
-            let stamp = state.acl_stamp(&self.0.config.datacenter, &primary);
-            return match state.acl().revise(rules, &scope, None, &stamp, lag.map(Arc::as_ref)) {
-                AclLagEffect::Unaffected => Ok(CopyReader::unrevised(authority)),
-                AclLagEffect::Changed(revised) => {
-                    Ok(CopyReader { authority: Authority::Token(revised), is_revised: true })
-                }
-                // A lag leaves out new tokens, so one that is missing here may still be valid.
-                AclLagEffect::Revoked | AclLagEffect::Unknown => Err(MirrorReadError::UnknownLag),
-            };
-        }
+        let acls = self.copy_acls(mirror, &state, scope);
 
+        if let Some(TokenSource::Delegated(rules)) = caller.source()
+            && let Some(authority) = rules.authority_in(&acls.scope)
+        {
+            return self.reader_with_rules(&acls, rules, authority);
+        }
+        let reader = self.reader_with_secret(&acls, caller)?;
+        acls.reject_misleading_view(caller, &reader.authority, topic)?;
+        Ok(reader)
+    }
+
+    fn copy_acls<'a>(&self, mirror: &'a DatacenterMirror, state: &'a State, scope: AccessScope) -> CopyAcls<'a> {
+        let header = mirror.copy().header();
+        let has_same_origin = header.is_none_or(|header| header.acl_origin.as_ref() == state.federation().acl_origin());
+        // A lag can grant rights, and means nothing for ACLs of another origin.
+        let lag = mirror.copy().lag().filter(|lag| has_same_origin && !self.has_caught_up(state, lag));
+        let is_shared_with_source = has_same_origin && !mirror.is_denied();
+        CopyAcls { state, scope, lag: lag.map(Arc::as_ref), is_shared_with_source }
+    }
+
+    /// Returns the permissions of a caller whose datacenter has sent `rules`, which grant it `authority`.
+    fn reader_with_rules(
+        &self,
+        acls: &CopyAcls<'_>,
+        rules: &Arc<DelegatedRules>,
+        authority: Authority,
+    ) -> Result<CopyReader, MirrorReadError> {
+        // Without ACLs, this datacenter has no changes to apply to the rules.
+        let Some(primary) = self.0.forwarder.topology().acl_primary() else {
+            return Ok(CopyReader::unrevised(authority));
+        };
+        let stamp = acls.state.acl_stamp(&self.0.config.datacenter, &primary);
+        acls.revise_rules(rules, authority, &stamp)
+    }
+
+    /// Returns the permissions of the caller's token, or those of the anonymous token if it has no secret.
+    fn reader_with_secret(&self, acls: &CopyAcls<'_>, caller: &Authority) -> Result<CopyReader, MirrorReadError> {
         let anonymous = TokenSecret::ANONYMOUS;
         let secret = caller.secret().unwrap_or(&anonymous);
         let now = match tribune_clock::agreed_time() {
             Ok(now) => now,
-            Err(error) if state.acl().token_by_secret(secret).is_some_and(|token| token.expires.is_some()) => {
+            // The local clock alone could admit a token that has expired.
+            Err(error) if acls.state.acl().token_by_secret(secret).is_some_and(|token| token.expires.is_some()) => {
                 return Err(MirrorReadError::Token(CallError::NotSent(error.to_string())));
             }
             Err(_) => Timestamp::from(tribune_clock::now()),
         };
-        let mut authority = authorizer.resolve_remote(&state, secret, &scope, now).ok_or_else(unknown_token)?;
-        let mut is_revised = false;
-        if let Some(lag) = lag
-            && let Authority::Token(token) = &authority
-        {
-            match lag.effect_on(token, &state, now) {
-                AclLagEffect::Unaffected => {}
-                AclLagEffect::Changed(changed) => {
-                    authority = Authority::Token(changed);
-                    is_revised = true;
-                }
-                AclLagEffect::Revoked => return Err(unknown_token()),
-                AclLagEffect::Unknown => return Err(MirrorReadError::UnknownLag),
-            }
-        }
-
-        // The caller's rules for that datacenter are unknown, and the anonymous token's could make it look empty.
-        if caller.is_delegated() && !authority.may_read_whole_catalog() {
-            return Err(MirrorReadError::Token(ForwardError::Unreachable.into()));
-        }
-        // So could ACLs that are no longer the source's: a token loses its policies when they are replaced.
-        if (mirror.is_denied() || !has_same_origin) && hides_everything(&authority, topic) {
-            return Err(MirrorReadError::Denied);
-        }
-        Ok(CopyReader { authority, is_revised })
+        let authorizer = &self.0.config.authorizer;
+        let authority = authorizer.resolve_remote(acls.state, secret, &acls.scope, now).ok_or_else(unknown_token)?;
+        acls.revise_token(authority, now)
     }
 }
 
@@ -131,10 +131,6 @@ pub(super) fn require_read(authority: &Authority, topic: &Topic) -> Result<(), P
         Topic::Services => authority.require_any_read(Resource::Service),
         _ => authority.require_any_read(Resource::Node),
     }
-}
-
-fn hides_everything(authority: &Authority, topic: &Topic) -> bool {
-    require_read(authority, &Topic::Nodes).is_err() || require_read(authority, topic).is_err()
 }
 
 fn unknown_token() -> MirrorReadError {
