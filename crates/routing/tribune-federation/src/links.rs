@@ -21,6 +21,7 @@ mod distance;
 mod exchange;
 mod message;
 mod recorder;
+mod report_order;
 mod responder;
 mod status;
 mod table;

@@ -29,6 +29,7 @@ use super::directory::DatacenterDirectory;
 use super::distance::LinkDistance;
 use super::exchange::REASON_BYTES_MAX;
 use super::message::{LinkCursor, LinkReport, LinkUpdate};
+use super::report_order::ReportOrder;
 use super::withdrawal::is_marked_withdrawn;
 use crate::topology::{FeedHeartbeat, WanRoute};
 
@@ -150,6 +151,46 @@ impl DatacenterLink {
 
     fn has_quality(&self, quality: PeerQuality) -> bool {
         matches!(self.health, LinkHealth::Up { peer, .. } if peer == quality)
+    }
+
+    /// Records which former servers of the datacenter `own` a trusted peer rejects.
+    fn note_former_servers(&mut self, own: &DatacenterName, update: &LinkUpdate) {
+        let is_believed = |conflict: &&NameConflict| {
+            self.trust == DatacenterTrust::Trusted
+                && conflict.is_about_former_servers_of(own)
+                && conflict.to_string().len() <= REASON_BYTES_MAX
+        };
+        self.former_servers = update.former_servers.as_ref().filter(is_believed).cloned();
+    }
+
+    /// Records the servers that the peer lists as alive, if the update has its entry.
+    fn note_live_servers(&mut self, from: &NodeEndpoint, update: &LinkUpdate) {
+        let Some(entry) = update.claim_of(&from.datacenter) else { return };
+        let live = entry.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
+        self.live_servers = live.map(|(name, _)| name.clone()).collect();
+        // The peer no longer lists the address that the link uses.
+        if self.endpoint().is_some() && !entry.addresses().contains(&from.address) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Merges the peer's links to datacenters other than `own`. Returns those that it has lost, if it is trusted.
+    fn merge_reports<'u>(&mut self, own: &DatacenterName, update: &'u LinkUpdate) -> Vec<&'u DatacenterName> {
+        let mut lost = Vec::new();
+        for (name, report) in update.reports.iter().filter(|(name, _)| name != own) {
+            let cluster = report.as_ref().and_then(|report| report.cluster.as_ref());
+            let is_full = self.reported_names.len() >= DATACENTERS_MAX && !self.reported_names.contains(name);
+            if is_full || cluster.is_some_and(|cluster| cluster.0.len() > NAME_BYTES_MAX) {
+                continue;
+            }
+            self.reported_names.insert(name.clone());
+            if let Some(report) = report {
+                self.reports.insert(name.clone(), report.clone());
+            } else if self.reports.remove(name).is_some() && self.trust == DatacenterTrust::Trusted {
+                lost.push(name);
+            }
+        }
+        lost
     }
 }
 
@@ -321,48 +362,28 @@ impl LinkTable {
         }
 
         link.last_contact = Some(now);
-        // Calls overlap, so the position may have been reset, or have moved to another server or past this response.
-        match (update.position_of(requested), update.position_of(link.cursor)) {
-            (_, Some(held)) if update.position_of(update.cursor).is_some_and(|new| new < held) => return,
-            (Some(requested), held) if held.is_none_or(|held| held < requested) => return,
-            (Some(_), _) => {}
-            (None, _) => (link.reports, link.reported_names) = Default::default(),
+        match ReportOrder::of(update, requested, link.cursor) {
+            order @ (ReportOrder::Outdated | ReportOrder::Gap) => {
+                let dc = &from.datacenter;
+                tracing::debug!(%dc, ?order, "ignoring link reports that do not continue from the link's position");
+                return;
+            }
+            ReportOrder::Continues => {}
+            ReportOrder::Restarts => {
+                link.reports.clear();
+                link.reported_names.clear();
+            }
         }
 
         link.cursor = update.cursor;
-        let is_believed = |conflict: &&NameConflict| {
-            link.trust == DatacenterTrust::Trusted
-                && conflict.is_about_former_servers_of(&self.directory.own)
-                && conflict.to_string().len() <= REASON_BYTES_MAX
-        };
-        link.former_servers = update.former_servers.as_ref().filter(is_believed).cloned();
-        if let Some(own) = update.claim_of(&from.datacenter) {
-            let live = own.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
-            link.live_servers = live.map(|(name, _)| name.clone()).collect();
-            if link.endpoint().is_some() && !own.addresses().contains(&from.address) {
-                link.wake.notify_one();
-            }
-        }
+        link.note_former_servers(&self.directory.own, update);
+        link.note_live_servers(from, update);
         if let Some(owes) = update.needs_tunnel.filter(|owes| *owes != link.owes_tunnel) {
             link.owes_tunnel = owes;
             self.has_local_change = true;
         }
 
-        let mut lost = Vec::new();
-        for (name, report) in update.reports.iter().filter(|(name, _)| *name != self.directory.own) {
-            let cluster = report.as_ref().and_then(|report| report.cluster.as_ref());
-            let is_full = link.reported_names.len() >= DATACENTERS_MAX && !link.reported_names.contains(name);
-            if is_full || cluster.is_some_and(|cluster| cluster.0.len() > NAME_BYTES_MAX) {
-                continue;
-            }
-            link.reported_names.insert(name.clone());
-            match report {
-                Some(report) => drop(link.reports.insert(name.clone(), report.clone())),
-                None => lost
-                    .extend(link.reports.remove(name).filter(|_| link.trust == DatacenterTrust::Trusted).map(|_| name)),
-            }
-        }
-
+        let lost = link.merge_reports(&self.directory.own, update);
         // Otherwise this server would offer itself as a relay to a lost datacenter until its next heartbeat.
         let suspects = lost.into_iter().filter_map(|name| self.links.get(name));
         suspects.filter(|link| link.endpoint().is_some()).for_each(|link| link.wake.notify_one());
