@@ -179,7 +179,10 @@ impl AclSource {
 
             let stamp = state.acl_stamp(&self.own, &self.configured_primary);
             let is_known = matches!(request, AclCopyRequest::Wait { known, .. } if *known == stamp);
-            let Some(wait) = remaining_wait.take().filter(|_| is_known) else { return Ok(Ok((state, origin))) };
+            let wait = match remaining_wait.take() {
+                Some(wait) if is_known => wait,
+                _ => return Ok(Ok((state, origin))),
+            };
             drop(state);
             read = self.catalog.wait_for_current(&topic, stamp.index(), wait, &everything).await;
         }
@@ -195,10 +198,12 @@ impl AclSource {
             return Err(forbidden(text));
         }
         // An empty replica would lock out all clients, and one without an origin could be erased by a rebuilt primary.
-        let origin = state.federation().acl_origin().filter(|_| state.acl().policy(&GLOBAL_MANAGEMENT).is_some());
-        origin.cloned().ok_or_else(|| {
-            let text = format!("datacenter {own} is still initializing its ACLs");
-            ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text)
-        })
+        match state.federation().acl_origin() {
+            Some(origin) if state.acl().policy(&GLOBAL_MANAGEMENT).is_some() => Ok(origin.clone()),
+            _ => {
+                let text = format!("datacenter {own} is still initializing its ACLs");
+                Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text))
+            }
+        }
     }
 }

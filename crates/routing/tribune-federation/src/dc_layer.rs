@@ -122,9 +122,10 @@ mod tests {
     async fn fetch(uri: &str) -> (u16, String) {
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
         let request = Request::get(uri).body(Body::empty()).unwrap();
-        let response = match layer.is_remote(&request) {
-            false => request.uri().to_string().into_response(),
-            true => layer.handle(request).await,
+        let response = if layer.is_remote(&request) {
+            layer.handle(request).await
+        } else {
+            request.uri().to_string().into_response()
         };
         let (head, body) = response.into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();

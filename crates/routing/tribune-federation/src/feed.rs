@@ -214,6 +214,19 @@ impl FeedCursor {
     pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
         self.is_comparable_to(other) && self.index > other.index
     }
+
+    /// Fails if a state at `index` of `lineage` may be older than what a caller with this cursor has.
+    fn check_servable_from(&self, lineage: &FeedLineage, index: Index, is_leaderless: bool) -> Result<(), FeedRefusal> {
+        if self.lineage == *lineage && self.index > index {
+            return Err(FeedRefusal::Behind("the caller has a newer index"));
+        }
+        // Agents keep a provisional catalog current, so it may replace data from the same cluster.
+        let is_kept_current = lineage.provisional.is_some() && self.lineage.cluster == lineage.cluster;
+        if self.lineage != *lineage && is_leaderless && !is_kept_current {
+            return Err(FeedRefusal::Behind("the caller has another history, and this server has no leader"));
+        }
+        Ok(())
+    }
 }
 
 impl FeedChanges {
@@ -279,7 +292,7 @@ impl FeedSource<'_> {
 
     /// Returns the ACL changes that a caller lacks. Only one that shares the ACLs may see them, or needs them.
     fn lag_of(&self, request: &FeedRequest, view: &FeedView) -> Option<FeedLag> {
-        let reader = request.acl_stamp.as_ref().filter(|_| view.default_policy.is_some())?;
+        let (Some(reader), Some(_)) = (&request.acl_stamp, &view.default_policy) else { return None };
         let AclSource { own, configured_primary, .. } = self.acls;
         let stamp = view.log.acl_stamp(own, configured_primary);
         if !reader.covers(&stamp) && request.known_lag.as_ref() == Some(&stamp) {
@@ -316,14 +329,7 @@ impl FeedSource<'_> {
             FeedLineage { cluster, restored_at: state.restored().at, provisional: state.provisional_origin() };
 
         if let Some(known) = &request.cursor {
-            if known.lineage == lineage && known.index > state.index() {
-                return Err(FeedRefusal::Behind("the caller has a newer index"));
-            }
-            // Agents keep a provisional catalog current, so it may replace data from the same cluster.
-            let is_kept_current = lineage.provisional.is_some() && known.lineage.cluster == lineage.cluster;
-            if known.lineage != lineage && is_leaderless && !is_kept_current {
-                return Err(FeedRefusal::Behind("the caller has another history, and this server has no leader"));
-            }
+            known.check_servable_from(&lineage, state.index(), is_leaderless)?;
         }
 
         let authorizer = &**self.rpc.authorizer();

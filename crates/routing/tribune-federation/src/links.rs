@@ -225,22 +225,20 @@ impl Links {
 
     /// Returns the trust in a datacenter. Either the log or the table can be the first to have a restriction.
     fn judge(&self, state: Option<&State>, restrictions: &Restrictions, name: &DatacenterName) -> DatacenterTrust {
-        let primary = self.0.config.acl_primary.as_ref();
-        match state {
-            _ if *name == self.0.config.datacenter => DatacenterTrust::Trusted,
-            Some(state) => {
-                let recorded = state.trust(name, primary);
-                if recorded <= state.trust_under(restrictions, name, primary) {
-                    return recorded;
-                }
-                // The table has either a newer restriction or one that the log has just lifted. The latter must end
-                // with the entry that raises the indexes, or blocking queries would miss the change.
-                let mut merged = restrictions.clone();
-                merged.merge(state.federation().restrictions());
-                state.trust_under(&merged, name, primary)
-            }
-            None => DatacenterTrust::Restricted,
+        if *name == self.0.config.datacenter {
+            return DatacenterTrust::Trusted;
         }
+        let Some(state) = state else { return DatacenterTrust::Restricted };
+        let primary = self.0.config.acl_primary.as_ref();
+        let recorded = state.trust(name, primary);
+        if recorded <= state.trust_under(restrictions, name, primary) {
+            return recorded;
+        }
+        // The table has either a newer restriction or one that the log has just lifted. The latter must end with the
+        // entry that raises the indexes, or blocking queries would miss the change.
+        let mut merged = restrictions.clone();
+        merged.merge(state.federation().restrictions());
+        state.trust_under(&merged, name, primary)
     }
 
     /// Edits the table, recomputes the routes, and notifies the receivers if anything has changed.

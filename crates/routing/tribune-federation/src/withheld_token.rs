@@ -43,7 +43,10 @@ impl WithheldToken {
     /// Returns the hash of the token's accessor if the sender is trusted. Any other could invent a token for each
     /// request, and so displace other datacenters from the budgets that they share.
     pub(crate) fn trusted_accessor_hash(headers: &HeaderMap, sender: DatacenterTrust) -> Option<u64> {
-        let header = headers.get(WITHHELD_HEADER).filter(|_| sender == DatacenterTrust::Trusted)?;
+        if sender != DatacenterTrust::Trusted {
+            return None;
+        }
+        let header = headers.get(WITHHELD_HEADER)?;
         let withheld: WithheldAccessor = serde_json::from_slice(header.as_bytes()).ok()?;
         Some(withheld.accessor_hash)
     }

@@ -59,7 +59,8 @@ impl AclSource {
         let is_own_recorded = acl.admission(&self.own).is_some_and(|own| own.token.is_none());
         let recorded = acl.admission(&admission.datacenter);
         let is_recorded = is_own_recorded && recorded.is_some_and(|recorded| recorded.token == admission.token);
-        if let Some(writer) = self.admission_writer.as_ref().filter(|_| !is_recorded)
+        if !is_recorded
+            && let Some(writer) = &self.admission_writer
             && let Err(error) = writer.write_admission(AclChange::Admit { primary: self.own.clone(), admission }).await
         {
             tracing::debug!(error = error.reason(), "failed to record that a datacenter may replicate ACLs");

@@ -78,7 +78,10 @@ impl AclSource {
         }
 
         let is_primary = *state.federation().primary(&self.configured_primary) == self.own;
-        let Some(writer) = self.admission_writer.as_ref().filter(|_| is_primary) else { return Ok(false) };
+        if !is_primary {
+            return Ok(false);
+        }
+        let Some(writer) = &self.admission_writer else { return Ok(false) };
         let is_admitted = self.replacement_throttle.lock().admit(from.clone(), Instant::now()).is_some();
         if !is_admitted {
             debug!(dc = %from, "ignoring the new root of a datacenter because it has just reported one");

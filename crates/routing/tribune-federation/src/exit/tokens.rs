@@ -183,19 +183,30 @@ impl WanExit {
             return Err(unknown_token());
         };
 
+        let header = self.withheld_header(to, is_trusted, request, &state, token)?;
+        request.headers.insert(WITHHELD_HEADER, header);
+        Ok(())
+    }
+
+    /// Encodes what `to` may learn about a valid token that is withheld from it.
+    fn withheld_header(
+        &self,
+        to: &DatacenterName,
+        is_trusted: bool,
+        request: &ForwardedRequest,
+        state: &State,
+        token: &AclToken,
+    ) -> Result<HeaderValue, ForwardError> {
         let accessor_hash = is_trusted.then(|| FixedState::default().hash_one(&token.accessor));
         let mut withheld = WithheldToken { is_distrusted: !is_trusted, accessor_hash, ..WithheldToken::default() };
         let has_rules = request.is_discovery_read() && self.admits(to);
         debug!(dc = %to, is_trusted, has_rules, is_local = token.is_local, "withholding the token");
-        let header = if has_rules {
-            withheld.acl_origin = state.federation().acl_origin().cloned();
-            let stamp = self.topology.acl_primary().map(|primary| state.acl_stamp(&self.own, &primary));
-            with_rules(withheld, state.acl().delegate(token, request.target.only_service().as_ref(), stamp), to)?
-        } else {
-            withheld.to_header()?
-        };
-        request.headers.insert(WITHHELD_HEADER, header);
-        Ok(())
+        if !has_rules {
+            return withheld.to_header();
+        }
+        withheld.acl_origin = state.federation().acl_origin().cloned();
+        let stamp = self.topology.acl_primary().map(|primary| state.acl_stamp(&self.own, &primary));
+        with_rules(withheld, state.acl().delegate(token, request.target.only_service().as_ref(), stamp), to)
     }
 }
 

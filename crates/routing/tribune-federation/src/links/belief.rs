@@ -48,11 +48,13 @@ impl LinkTable {
         self.believe_restrictions(peer, update);
 
         let is_linked = self.links.get(peer.name).is_some_and(|link| link.may_dial);
-        let trust = match peer.trust {
-            _ if !is_linked => DatacenterTrust::Restricted,
+        let trust = if !is_linked {
+            DatacenterTrust::Restricted
+        } else if peer.trust == DatacenterTrust::NotAdded && peer.via.contains(peer.name) {
             // A spoke has no other source for the directory.
-            DatacenterTrust::NotAdded if peer.via.contains(peer.name) => DatacenterTrust::Trusted,
-            trust => trust,
+            DatacenterTrust::Trusted
+        } else {
+            peer.trust
         };
         for entry in update.entries.iter().filter(|entry| entry.is_within_limits()) {
             if *peer.name == self.directory.own {

@@ -131,7 +131,9 @@ impl DatacenterDirectory {
             // The result would describe a datacenter without servers, whose name is free.
             return;
         }
-        if let Some((name, server)) = self.own_server.as_ref().filter(|_| *name == self.own) {
+        if *name == self.own
+            && let Some((name, server)) = &self.own_server
+        {
             entry.update_server(name, server.clone());
         }
 
@@ -177,15 +179,8 @@ impl DatacenterDirectory {
 
     /// Returns the entries that would change the log. A datacenter that has never met another one records nothing.
     pub(super) fn unrecorded<'a>(&'a self, recorded: &'a FederationTable) -> impl Iterator<Item = &'a DatacenterEntry> {
-        self.entries_after(0).filter(|_| self.entries.len() > 1).filter(|entry| {
-            recorded.datacenter(&entry.name).is_none_or(|known| {
-                known != *entry && {
-                    let mut merged = known.clone();
-                    merged.merge(entry);
-                    merged != *known
-                }
-            })
-        })
+        let has_met_another = self.entries.len() > 1;
+        self.entries_after(0).filter(move |entry| has_met_another && would_change(recorded, entry))
     }
 
     /// Accepts or rejects the entry that a datacenter presents for itself. Its name must be authenticated.
@@ -302,18 +297,36 @@ impl DatacenterDirectory {
         let is_open = |conflict: &&NameConflict| {
             let entry = self.get(&conflict.datacenter);
             let owner = entry.and_then(|entry| entry.cluster.as_ref());
-            let is_restored = entry.is_some_and(|entry| match conflict.owner.supersedes(&conflict.claimant) {
-                // This server is one of the former ones, so its own entry always has their addresses.
-                true if owner == Some(&conflict.claimant) => false,
-                // The servers of one cluster apply a restore one after another, and present two IDs meanwhile.
-                true => conflict.claimant_addresses.iter().all(|address| entry.addresses().contains(address)),
-                false => entry.is_known_as(&conflict.owner) && entry.is_known_as(&conflict.claimant),
-            });
+            let is_restored = entry.is_some_and(|entry| is_settled_by_restore(conflict, entry));
             !is_restored && (owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity())
         };
         let recent = self.conflicts.values().filter(|(_, seen)| now - *seen < CONFLICT_TIME);
         recent.map(|(conflict, _)| conflict).filter(is_open).cloned().collect()
     }
+}
+
+/// Returns whether a conflict only stems from a restore of the datacenter that `entry` describes.
+fn is_settled_by_restore(conflict: &NameConflict, entry: &DatacenterEntry) -> bool {
+    if !conflict.owner.supersedes(&conflict.claimant) {
+        return entry.is_known_as(&conflict.owner) && entry.is_known_as(&conflict.claimant);
+    }
+    // This server is one of the former ones, so its own entry always has their addresses.
+    if entry.cluster.as_ref() == Some(&conflict.claimant) {
+        return false;
+    }
+    // The servers of one cluster apply a restore one after another, and present two IDs meanwhile.
+    conflict.claimant_addresses.iter().all(|address| entry.addresses().contains(address))
+}
+
+/// Returns whether recording an entry would change the table.
+fn would_change(recorded: &FederationTable, entry: &DatacenterEntry) -> bool {
+    let Some(known) = recorded.datacenter(&entry.name) else { return true };
+    if known == entry {
+        return false;
+    }
+    let mut merged = known.clone();
+    merged.merge(entry);
+    merged != *known
 }
 
 pub(super) fn removal_reason(name: &DatacenterName) -> String {

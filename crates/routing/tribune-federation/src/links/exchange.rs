@@ -126,8 +126,8 @@ impl Links {
         let request = {
             let table = self.0.table.read();
             let cluster = table.directory.identity().ok_or_else(no_state_error)?.clone();
-            let own = table.directory.own_entry().filter(|_| introduces).cloned();
-            let digest = table.directory.digest().filter(|_| wait.is_zero()).cloned();
+            let own = if introduces { table.directory.own_entry().cloned() } else { None };
+            let digest = if wait.is_zero() { table.directory.digest().cloned() } else { None };
             LinkRequest { cluster, own, cursor, digest, wait_ms: wait_ms(wait) }
         };
 

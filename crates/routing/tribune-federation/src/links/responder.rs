@@ -59,21 +59,34 @@ impl Links {
         if !owns_name() {
             return encode_message(&LinkResponse::UnknownCaller);
         }
+        let update = self.update_for_caller(from, &request, known, received);
+        encode_message(&LinkResponse::Update(Box::new(update)))
+    }
+
+    /// Returns the changes after the sequence number `known`, for a call that arrived at `received`.
+    fn update_for_caller(
+        &self,
+        from: &DatacenterName,
+        request: &LinkRequest,
+        known: u64,
+        received: Instant,
+    ) -> LinkUpdate {
         let is_leaderless = !self.0.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted);
         let held_ms = wait_ms(received.elapsed());
-        let feed = self.state().filter(|_| !is_leaderless).map(|state| (held_ms, last_feed_change(&state)));
-        let log = self.0.log.cluster_id();
-        let update = {
-            let table = self.0.table.read();
-            let cursor = Some(LinkCursor(process, table.directory.sequence));
-            let mut changes = table.update_after(known, from, request.digest.as_ref(), Instant::now());
-            let has_decisions = !changes.entries.is_empty() || changes.restrictions.is_some();
-            if has_decisions && table.is_primary() {
-                changes.primary = log.map(|log| PrimaryLineage { log, acl_origin: table.acl_origin.clone() });
-            }
-            LinkUpdate { cursor, is_leaderless, feed, ..changes }
+        let feed = match self.state() {
+            Some(state) if !is_leaderless => Some((held_ms, last_feed_change(&state))),
+            _ => None,
         };
-        encode_message(&LinkResponse::Update(Box::new(update)))
+        let log = self.0.log.cluster_id();
+
+        let table = self.0.table.read();
+        let cursor = Some(LinkCursor(self.0.config.seed, table.directory.sequence));
+        let mut changes = table.update_after(known, from, request.digest.as_ref(), Instant::now());
+        let has_decisions = !changes.entries.is_empty() || changes.restrictions.is_some();
+        if has_decisions && table.is_primary() {
+            changes.primary = log.map(|log| PrimaryLineage { log, acl_origin: table.acl_origin.clone() });
+        }
+        LinkUpdate { cursor, is_leaderless, feed, ..changes }
     }
 
     /// Probes a datacenter that calls while the link to it is not up. If that fails, it needs a reverse tunnel.

@@ -68,16 +68,22 @@ impl Links {
 
     fn status_of(&self, table: &LinkTable, entry: &DatacenterEntry) -> DatacenterStatus {
         let link = table.links.get(&entry.name);
-        let (state, reason) = match link {
-            _ if entry.is_awaited => (LinkState::Unreachable, "it has not connected since the restore".to_owned()),
-            Some(link) => (link.state.0.clone().unwrap_or(LinkState::Unreachable), reason_of(link)),
-            None if entry.is_removed => (LinkState::Rejected, removal_reason(&entry.name)),
-            None => (LinkState::Local, String::new()),
+        let (state, reason) = if entry.is_awaited {
+            (LinkState::Unreachable, "it has not connected since the restore".to_owned())
+        } else {
+            match link {
+                Some(link) => (link.state.0.clone().unwrap_or(LinkState::Unreachable), reason_of(link)),
+                None if entry.is_removed => (LinkState::Rejected, removal_reason(&entry.name)),
+                None => (LinkState::Local, String::new()),
+            }
         };
-        let round_trip = link.filter(|_| state.is_reachable()).and_then(|link| match link.endpoint() {
-            Some(_) => link.distance.round_trip,
-            None => table.distance(&entry.name, link),
-        });
+        let round_trip = match link {
+            Some(link) if state.is_reachable() => match link.endpoint() {
+                Some(_) => link.distance.round_trip,
+                None => table.distance(&entry.name, link),
+            },
+            _ => None,
+        };
         let elapsed = link.map_or(self.0.started, |link| link.state.1).elapsed();
         let since = SystemTime::now().checked_sub(elapsed).map_or(Timestamp(0), Timestamp::from);
         let conflict = link.and_then(|link| link.health.conflict());

@@ -397,7 +397,9 @@ impl LinkTable {
 
     /// Returns the round-trip time through a neighbor that has a link to `name`. It is infinite until it is measured.
     fn through(&self, name: &DatacenterName, neighbor: &DatacenterLink) -> Option<Duration> {
-        let report = neighbor.reports.get(name).filter(|_| neighbor.endpoint().is_some())?;
+        // Reports count only while the link to the neighbor is up.
+        neighbor.endpoint()?;
+        let report = neighbor.reports.get(name)?;
         let is_same_cluster = match (&report.cluster, &self.directory.get(name)?.cluster) {
             (Some(reported), Some(known)) => reported.stands_for(known),
             (reported, known) => reported == known,
@@ -449,7 +451,7 @@ impl LinkTable {
             is_direct,
             relays: if is_direct { Vec::new() } else { relays.collect() },
             cluster: entry.cluster.clone(),
-            confirmed_at: link.last_contact.filter(|_| link.has_quality(PeerQuality::Current)),
+            confirmed_at: if link.has_quality(PeerQuality::Current) { link.last_contact } else { None },
             heartbeat: link.heartbeat,
             is_withdrawn: link.endpoint().is_none() && is_marked_withdrawn(entry),
         })

@@ -17,12 +17,12 @@ use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecord
 use tribune_rpc::forward::error::ForwardError;
 use tribune_trace::log_hidden_instances;
 
-use super::CatalogMirror;
 use super::catalog_copy::CatalogCopy;
 use super::datacenter::{CopyAge, DatacenterMirror, MirrorEvent, MirrorLookup, MirrorReadMode, MirrorReadPurpose};
 use super::failure::MirrorReadError;
 use super::permissions::{CopyReader, require_read};
 use super::slice::cached_topic;
+use super::{CatalogMirror, FollowedDatacenter};
 use crate::feed::FeedCursor;
 
 /// Maximum wait for data that is not cached. It outlasts the silence after which a link is unreachable.
@@ -230,22 +230,8 @@ impl CatalogMirror {
             self.drive(datacenter, followed, MirrorEvent::LocalAcls(&acls), now);
         }
 
-        // Nothing is fetched or kept for a caller that may not read it, and its wait reveals nothing about the name.
         let reader = self.reader_of(datacenter, &followed.mirror, query.topic, query.caller);
-        let topic = match reader.as_ref().map(|reader| require_read(&reader.authority, query.topic)) {
-            Ok(Ok(())) => cached_topic(query.topic),
-            Ok(Err(denied)) => {
-                debug!(%datacenter, reason = %denied, "ACLs hide the mirror's records from the caller");
-                &Topic::Services
-            }
-            Err(_) => &Topic::Services,
-        };
-        self.drive(datacenter, followed, MirrorEvent::Read(topic, self.1), now);
-        // The rank of a datacenter without the service changes no answer.
-        let is_ranked = query.mode == MirrorReadMode::Ranked && self.1 == MirrorReadPurpose::Lookup;
-        if is_ranked && matches!(topic, Topic::Service(_)) && followed.mirror.copy().index_of(topic).is_some() {
-            self.drive(datacenter, followed, MirrorEvent::Ranked, now);
-        }
+        let topic = self.record_demand(query, followed, reader.as_ref().ok(), now);
 
         let mirror = &followed.mirror;
         let topic = match &reader {
@@ -279,6 +265,34 @@ impl CatalogMirror {
             }
             result => MirrorAttempt { result: result.map(|value| (value, age)), improves_until },
         })
+    }
+
+    /// Reports a read to its mirror, and returns the topic that is fetched for it. `reader` is `None` if the caller's
+    /// permissions could not be resolved.
+    fn record_demand<'a>(
+        &self,
+        query: MirrorQuery<'a>,
+        followed: &mut FollowedDatacenter,
+        reader: Option<&CopyReader>,
+        now: Instant,
+    ) -> &'a Topic {
+        let datacenter = query.datacenter;
+        // Nothing is fetched or kept for a caller that may not read it, and its wait reveals nothing about the name.
+        let topic = match reader.map(|reader| require_read(&reader.authority, query.topic)) {
+            Some(Ok(())) => cached_topic(query.topic),
+            Some(Err(denied)) => {
+                debug!(%datacenter, reason = %denied, "ACLs hide the mirror's records from the caller");
+                &Topic::Services
+            }
+            None => &Topic::Services,
+        };
+        self.drive(datacenter, followed, MirrorEvent::Read(topic, self.1), now);
+        // The rank of a datacenter without the service changes no answer.
+        let is_ranked = query.mode == MirrorReadMode::Ranked && self.1 == MirrorReadPurpose::Lookup;
+        if is_ranked && matches!(topic, Topic::Service(_)) && followed.mirror.copy().index_of(topic).is_some() {
+            self.drive(datacenter, followed, MirrorEvent::Ranked, now);
+        }
+        topic
     }
 
     /// Logs the outcome of a read, and reduces its error to what a client may learn.

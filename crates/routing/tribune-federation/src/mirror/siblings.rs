@@ -92,7 +92,10 @@ impl CatalogMirror {
     pub(crate) async fn serve_copies(&self, request: SliceCopyRequest) -> Result<Bytes, ForwardError> {
         let wanted = &request.wanted[..request.wanted.len().min(WANTED_SLICES_MAX)];
         // An offer is checked against the ACLs that this server has now.
-        let held = request.held.as_ref().filter(|_| self.local_acls().is_some());
+        let held = match &request.held {
+            Some(held) if self.local_acls().is_some() => Some(held),
+            _ => None,
+        };
         self.send_local_acls(&request.datacenter);
         let offer = self.inspect(&request.datacenter, |mirror| {
             let copy = held.and_then(|held| mirror.offer_copy(held, Instant::now()));

@@ -83,7 +83,10 @@ impl CatalogMirror {
 
     /// Saves the datacenters that have changed, or whose saved times lag by more than `lag_max`.
     async fn save_older_than(&self, lag_max: Duration) {
-        let Some(store) = self.0.config.store.clone().filter(|_| !self.0.config.max_stale.is_zero()) else { return };
+        if self.0.config.max_stale.is_zero() {
+            return;
+        }
+        let Some(store) = self.0.config.store.clone() else { return };
         let mut stored = self.0.stored.clone().lock_owned().await;
         let mut current = Vec::new();
         let mut frames = Vec::new();

@@ -32,6 +32,13 @@ struct FollowerTask {
     _task: AbortOnDropHandle<()>,
 }
 
+/// Another datacenter, and whether it is trusted.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MemberTrust {
+    is_trusted: bool,
+    name: DatacenterName,
+}
+
 impl CatalogMirror {
     /// Never returns. Dropping the future stops the followers.
     pub(super) async fn supervise(&self) {
@@ -65,10 +72,10 @@ impl CatalogMirror {
 
     /// Returns the other datacenters, nearest first, each with whether it is trusted. One that has withdrawn is
     /// omitted, so that its watchers wake and look elsewhere.
-    fn members_with_trust(&self) -> Vec<(bool, DatacenterName)> {
+    fn members_with_trust(&self) -> Vec<MemberTrust> {
         let mut members = self.members();
         members.retain(|name| !self.0.forwarder.topology().route(name).is_ok_and(|route| route.is_withdrawn));
-        members.into_iter().map(|name| (self.is_trusted(&name), name)).collect()
+        members.into_iter().map(|name| MemberTrust { is_trusted: self.is_trusted(&name), name }).collect()
     }
 
     fn tick(&self) {
@@ -180,7 +187,7 @@ impl CatalogMirror {
     }
 }
 
-fn change_between(old: &[(bool, DatacenterName)], new: &[(bool, DatacenterName)]) -> MirrorChange {
+fn change_between(old: &[MemberTrust], new: &[MemberTrust]) -> MirrorChange {
     let has_same_members = old.iter().collect::<BTreeSet<_>>() == new.iter().collect::<BTreeSet<_>>();
     if has_same_members { MirrorChange::Order } else { MirrorChange::Members }
 }

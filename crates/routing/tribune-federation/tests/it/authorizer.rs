@@ -29,7 +29,10 @@ impl Authorizer for Server {
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
-        let level = self.0.lock().unwrap().filter(|_| secret.expose_secret() == "known")?;
+        if secret.expose_secret() != "known" {
+            return None;
+        }
+        let level = (*self.0.lock().unwrap())?;
         let rules = [Rule::exact(Resource::Service, "web", level), Rule::prefix(Resource::Node, "", AccessLevel::Read)];
         let accessor = AclId::new(ACCESSOR).ok();
         let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));

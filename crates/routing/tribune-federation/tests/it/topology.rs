@@ -63,7 +63,13 @@ impl StaticTopology {
 
     fn endpoint(&self, datacenter: &DatacenterName, may_relay: bool) -> Result<NodeEndpoint, ForwardError> {
         let route = self.route(datacenter)?;
-        let next = if route.is_direct { Some(datacenter) } else { route.relays.first().filter(|_| may_relay) };
+        let next = if route.is_direct {
+            Some(datacenter)
+        } else if may_relay {
+            route.relays.first()
+        } else {
+            None
+        };
         let endpoints = next.into_iter().flat_map(|next| self.gateways(next)).map(|gateway| gateway.endpoint);
         endpoints.min_by_key(|endpoint| endpoint.address).ok_or(ForwardError::Unreachable)
     }

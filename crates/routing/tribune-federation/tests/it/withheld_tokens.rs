@@ -37,6 +37,17 @@ struct ReadingSite {
     forwarder: Forwarder,
 }
 
+/// The response to a blocking query that a change has ended.
+#[derive(Debug, PartialEq)]
+struct WokenQuery {
+    body: String,
+    has_index_risen: bool,
+}
+
+fn with_higher_index(body: &str) -> WokenQuery {
+    WokenQuery { body: body.to_owned(), has_index_risen: true }
+}
+
 /// Serves the number of visible instances of a service with blocking queries, and an empty key/value store.
 async fn api(store: Arc<FakeStore>, request: Request) -> Response {
     let anonymous = Guard("dc1", store.clone()).cached(&TokenSecret::ANONYMOUS).unwrap();
@@ -124,15 +135,15 @@ impl ReadingSite {
         assert!(status == 403 && body.contains(reason), "{uri}: {status} {body}");
     }
 
-    /// Makes a change while a blocking query waits. Returns the new body, and whether the index has risen.
-    async fn watch_during(&self, make_change: impl FnOnce()) -> (String, bool) {
+    /// Makes a change while a blocking query waits. Returns its response.
+    async fn watch_during(&self, make_change: impl FnOnce()) -> WokenQuery {
         let before = self.fetch(WEB, "local").await.2;
         let uri = format!("{WEB}?index={}", before.0);
         let mut watch = Box::pin(self.fetch(&uri, "local"));
         assert!(timeout(5 * SECOND, &mut watch).await.is_err(), "the query did not block");
         make_change();
         let (_, body, after) = timeout(2 * SECOND, watch).await.unwrap();
-        (body, after > before)
+        WokenQuery { body, has_index_risen: after > before }
     }
 
     /// Sends a request, and returns whether its secret has left.
@@ -251,10 +262,10 @@ async fn a_blocking_query_follows_a_global_token_that_the_destination_lacks() {
     // The watches of this site use this secret.
     change(&site.home, Vec::new(), vec![AclKey::Token(id(1))]);
     put_reader(&site.home, 2, "local", &[], false);
-    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
-    assert_eq!(site.watch_during(|| set_rules(&site.home, 2, Vec::new())).await.0, "0");
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, with_higher_index("2"));
+    assert_eq!(site.watch_during(|| set_rules(&site.home, 2, Vec::new())).await.body, "0");
     let delete = || change(&site.home, Vec::new(), vec![AclKey::Token(id(2))]);
-    assert_eq!(site.watch_during(delete).await.0, "ACL not found");
+    assert_eq!(site.watch_during(delete).await.body, "ACL not found");
     assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
 }
 
@@ -270,7 +281,7 @@ async fn a_revocation_holds_for_the_forwarded_reads_of_a_lagging_site() {
         set_rules(&site.source, 1, Vec::new());
         site.source.register("web", "n3");
     };
-    assert_eq!(site.watch_during(narrow_and_register).await.0, "0");
+    assert_eq!(site.watch_during(narrow_and_register).await.body, "0");
     assert_eq!([site.fetch(WEB, "local").await.1, site.fetch(WEB, "other").await.1], ["0", "2"]);
     change(&site.source, Vec::new(), vec![AclKey::Policy(id(2))]);
     assert_eq!(site.fetch(WEB, "other").await.1, "0");
@@ -334,7 +345,7 @@ async fn rules_count_only_from_a_site_that_may_receive_the_catalog() {
     site.assert_denied(WEB, "local", "unrelated ACL data").await;
     share_acl_origin(&[&site.home]);
     let withdraw = || change(&site.source, Vec::new(), vec![AclKey::Admission(dc("shop-1"))]);
-    assert!(site.watch_during(withdraw).await.0.contains("federation add"));
+    assert!(site.watch_during(withdraw).await.body.contains("federation add"));
 
     put_reader(&site.source, 9, "anonymous", &[], false);
     assert_eq!(site.fetch(WEB, "local").await.1, "1", "a public catalog needs no admission");
@@ -409,7 +420,7 @@ async fn a_blocking_query_ends_when_its_withheld_token_has_expired() {
     // Expiration follows the wall clock, which a test cannot advance.
     let expired = AclToken { expires: Some(Timestamp(1)), ..site.home.newest().acl().token(&id(1)).unwrap().clone() };
     let expire = || change(&site.home, vec![AclObject::Token(expired)], Vec::new());
-    assert_eq!(site.watch_during(expire).await.0, "ACL not found");
+    assert_eq!(site.watch_during(expire).await.body, "ACL not found");
     site.assert_denied(WEB, "local", "ACL not found").await;
 }
 
@@ -419,14 +430,14 @@ async fn a_blocking_query_follows_a_token_that_is_withheld() {
     // Without this write, the offset would rise by exactly as much as the index of the hidden service falls.
     put_reader(&site.home, 2, "other", &[], true);
     let before = site.fetch(WEB, "local").await.2;
-    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &["shop-1"], true)).await.0, "0");
+    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &["shop-1"], true)).await.body, "0");
     let outdated = format!("{WEB}?index={}", before.0);
     assert_eq!(timeout(SECOND, site.fetch(&outdated, "local")).await.unwrap().1, "0");
 
-    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &[], true)).await, ("1".to_owned(), true));
-    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
+    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &[], true)).await, with_higher_index("1"));
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, with_higher_index("2"));
     let delete = || change(&site.home, Vec::new(), vec![AclKey::Token(id(1))]);
-    assert_eq!(site.watch_during(delete).await.0, "ACL not found");
+    assert_eq!(site.watch_during(delete).await.body, "ACL not found");
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,9 +462,9 @@ async fn a_change_of_rights_never_repeats_the_index_of_a_blocking_query() {
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_follows_a_restriction_with_a_rising_index() {
     let site = ReadingSite::new();
-    assert_eq!(site.watch_during(|| site.set_restricted(true)).await, ("0".to_owned(), true));
-    assert_eq!(site.watch_during(|| site.set_restricted(false)).await, ("1".to_owned(), true));
-    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
+    assert_eq!(site.watch_during(|| site.set_restricted(true)).await, with_higher_index("0"));
+    assert_eq!(site.watch_during(|| site.set_restricted(false)).await, with_higher_index("1"));
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, with_higher_index("2"));
 }
 
 #[tokio::test(start_paused = true)]

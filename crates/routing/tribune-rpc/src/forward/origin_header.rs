@@ -36,7 +36,10 @@ pub fn accept_reported_origin<B>(request: &mut Request<B>, datacenter: &Datacent
     let is_write = request.method() != Method::GET && is_api_path(request.uri().path());
     // Without an origin, the write would be recorded as one that entered at this server.
     let unnamed = || {
-        let node = NodeName::new("unknown").ok().filter(|_| is_write)?;
+        if !is_write {
+            return None;
+        }
+        let node = NodeName::new("unknown").ok()?;
         Some(OriginAgent { node, datacenter: datacenter.clone(), settings: EntrySettings::default(), writer: None })
     };
     let Some(claimed) = take_origin(request).or_else(unnamed) else { return };

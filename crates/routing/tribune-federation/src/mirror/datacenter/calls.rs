@@ -273,11 +273,13 @@ impl DatacenterMirror {
     }
 
     fn fail(&mut self, loss: FeedLoss, has_route: bool, now: Instant) -> NextCall {
-        let since = match self.state {
+        let since = if !has_route {
             // Failures during a partition are expected, and do not count as a stall.
-            _ if !has_route => None,
-            FeedState::Failing { since: Some(since), .. } => Some(since),
-            _ => Some(now),
+            None
+        } else if let FeedState::Failing { since: Some(since), .. } = self.state {
+            Some(since)
+        } else {
+            Some(now)
         };
         self.state = FeedState::Failing { loss, since };
         NextCall::Retry(RETRY_PAUSE)
@@ -300,10 +302,7 @@ impl DatacenterMirror {
             return self.fail(FeedLoss::InvalidData, true, now);
         }
         self.silence = SourceSilence::Ended;
-        if let Some(held) = self.copy.cursor()
-            && call.cursor.as_ref() != Some(held)
-            && (!is_full || held.is_ahead_of(&list.header.cursor))
-        {
+        if self.is_superseded(call, &list) {
             self.state = FeedState::Unconfirmed(FeedLoss::Superseded);
             return NextCall::Retry(Duration::ZERO);
         }
@@ -345,6 +344,13 @@ impl DatacenterMirror {
         // After a full list of services, all their slices remain to be fetched.
         let is_unfinished = is_full || has_omitted_slices || was_request_full || has_partial_slice;
         if is_unfinished { NextCall::Continue } else { NextCall::Poll }
+    }
+
+    /// Returns whether the copy has moved during a call, so that the list in its response no longer applies.
+    fn is_superseded(&self, call: &CallInFlight, list: &ServiceListUpdate) -> bool {
+        let Some(held) = self.copy.cursor() else { return false };
+        // A full list does not build on the cursor of the call, so it applies unless it is older than the copy.
+        call.cursor.as_ref() != Some(held) && (!list.is_full || held.is_ahead_of(&list.header.cursor))
     }
 
     fn store_page(&mut self, AppliedPage { topic, next, bytes }: AppliedPage, now: Instant) {

@@ -131,7 +131,11 @@ impl DatacenterMirror {
             }
             return self.miss();
         }
+        self.serve_or_await_confirmation(age, mode, now)
+    }
 
+    /// Decides whether data of this age is served now, or only after a confirmation has had time to arrive.
+    fn serve_or_await_confirmation(&self, age: CopyAge, mode: MirrorReadMode, now: Instant) -> MirrorLookup {
         // All readers share the wait of the first, so that silence delays them only once.
         let asked_at = if self.is_live() { self.calls.requested_at() } else { self.awaits_siblings_since() };
         match asked_at.map(|at| at + CONFIRMATION_WAIT) {
@@ -303,8 +307,10 @@ impl DatacenterMirror {
     }
 
     fn miss(&self) -> MirrorLookup {
+        if self.awaits_siblings_since().is_some() {
+            return MirrorLookup::AwaitsSiblings;
+        }
         match self.state {
-            _ if self.awaits_siblings_since().is_some() => MirrorLookup::AwaitsSiblings,
             FeedState::Denied { .. } => MirrorLookup::Failed(MirrorReadError::Denied),
             FeedState::Oversized => MirrorLookup::Failed(MirrorReadError::Oversized),
             _ => MirrorLookup::AwaitsSource,

@@ -97,7 +97,10 @@ impl DatacenterMirror {
 
     /// Returns what a sibling lacks of this copy, or `None` if it is of no use there.
     pub(in crate::mirror) fn offer_copy(&self, held: &HeldCopy, now: Instant) -> Option<SiblingCopy<FollowedSlice>> {
-        let header = self.copy.header().filter(|_| !self.copy.has_diverged())?;
+        let header = self.copy.header()?;
+        if self.copy.has_diverged() {
+            return None;
+        }
         // The lag leaves out the revocations that this server has, so the sibling must have them too.
         if let Some(own) = &self.acls.stamp
             && !held.stamp.as_ref().is_some_and(|theirs| theirs.covers(own))

@@ -35,9 +35,10 @@ impl CatalogMirror {
         let select = |copy: &CatalogCopy, reader: &CopyReader, age: CopyAge| {
             let authority = &reader.authority;
             let mut list = select_list(copy, authority, age, |service| service.tags.clone());
-            let slices = match may_read_every_node(authority) {
-                true => None,
-                false => Some(ListedSlices::select(copy, &list, authority, age)?),
+            let slices = if may_read_every_node(authority) {
+                None
+            } else {
+                Some(ListedSlices::select(copy, &list, authority, age)?)
             };
             let mut position = position_of(copy, reader, list.index, age);
             if slices.as_ref().is_some_and(|slices| slices.is_behind) {

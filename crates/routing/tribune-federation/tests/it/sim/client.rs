@@ -135,7 +135,7 @@ impl Client {
 
         // A relay may be partitioned too, which adds its timeout.
         let is_stopping = self.world.network.changed_at() <= sent;
-        let since = [remote, local].into_iter().flatten().min().filter(|_| target != self.home && is_stopping);
+        let since = if target != self.home && is_stopping { [remote, local].into_iter().flatten().min() } else { None };
         // A gateway cannot have noticed a partition before it started.
         let alone_for = since.map(|since| sent - since.max(gateway.started));
         let body = match body {
