@@ -6,6 +6,10 @@
 //! With a CA and a certificate, other nodes must present a certificate unless `verify_incoming` is off. HTTPS clients
 //! must present one only if it is on. Client agents can obtain certificates from the servers (`auto_encrypt`).
 
+mod https;
+mod rpc;
+mod written_flag;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,7 +20,10 @@ use tribune_net::{
     CertificateBundle, ClientAuth, DatacenterRules, HostRole, ISSUED_DAYS, TlsCredentials, TlsFiles, TlsVersion,
 };
 
-use super::trust::{AgentCertificates, NodeTrust, PeerCheck};
+use self::https::{HttpsCertificate, HttpsTls};
+use self::rpc::{BuiltinCaUse, IncomingVerification, RpcTls};
+use self::written_flag::{WrittenFlag, is_on};
+use super::trust::{AgentCertificates, NodeTrust};
 use crate::config::{Config, ConfigType};
 
 /// Startup logs a warning if a certificate expires within this time.
@@ -76,9 +83,10 @@ impl TlsSettings {
 
     /// Returns the client authentication policy of the RPC port.
     pub fn rpc_auth(&self, datacenter: &DatacenterName) -> ClientAuth {
-        match self.trust.requires_certificate() {
-            true => ClientAuth::Node(Some(datacenter.clone())),
-            false => ClientAuth::Optional,
+        if self.trust.requires_certificate() {
+            ClientAuth::Node(Some(datacenter.clone()))
+        } else {
+            ClientAuth::Optional
         }
     }
 
@@ -95,10 +103,7 @@ impl TlsSettings {
 
     /// Returns the client authentication policy of the HTTPS port.
     pub fn https_auth(&self) -> ClientAuth {
-        match self.verify_incoming_https {
-            true => ClientAuth::Required,
-            false => ClientAuth::None,
-        }
+        if self.verify_incoming_https { ClientAuth::Required } else { ClientAuth::None }
     }
 }
 
@@ -121,6 +126,17 @@ impl ConfiguredTlsFiles {
     fn has_certificate(&self) -> bool {
         self.is_builtin || self.files.cert_file.is_some() || self.files.key_file.is_some()
     }
+
+    fn has_credentials(&self) -> bool {
+        self.has_authority() && self.has_certificate()
+    }
+}
+
+/// The use of this node's certificate in health checks.
+struct HealthCheckTls {
+    shows_certificate: bool,
+    /// The name expected of services that share the certificate.
+    server_name: Option<String>,
 }
 
 /// Resolves the TLS settings. `domain` and `datacenter` are those expected in certificate names.
@@ -132,72 +148,49 @@ pub(super) struct TlsResolver<'a> {
 }
 
 impl TlsResolver<'_> {
+    /// Resolves the settings. Diagnostics are recorded in the order of these steps.
     pub(super) fn resolve(&mut self, serves_https: bool) -> TlsSettings {
         let mut rpc_files = self.read_files("internal_rpc");
         let mut https_files = self.read_files("https");
-        let certificate_ttl = self.resolve_builtin_ca(&mut rpc_files, &mut https_files);
-        let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
-        let files = self.load_files(&rpc_files);
-        let is_same = rpc_files.files == https_files.files;
-        let for_https = if is_same { files.clone() } else { self.load_files(&https_files) };
+        let builtin_ca = self.resolve_builtin_ca(&mut rpc_files, &mut https_files);
+        let [verify_outgoing, verify_server_hostname] = self.read_verify_outgoing(&rpc_files);
+        let loaded_for_rpc = self.load_files(&rpc_files);
+        // Shared files are loaded once, so that each of their problems is reported once.
+        let shares_files = rpc_files.files == https_files.files;
+        let loaded_for_https = if shares_files { loaded_for_rpc.clone() } else { self.load_files(&https_files) };
 
-        let of_rpc = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
-        let of_https = self.read_verify_incoming("https", "verify_incoming_https");
-        let is_on = |key: &Option<(String, bool)>| matches!(key, Some((_, true)));
-        // A client agent accepts no RPCs, so its `verify_incoming` says nothing about the other nodes.
-        let asks_for_tls = is_on(&verify_outgoing) || is_on(&verify_names) || (self.is_server && is_on(&of_rpc));
-        let is_optional = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
+        let verify_incoming = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
+        let rpc = RpcTls { named: &rpc_files, verify_incoming, verify_outgoing, verify_server_hostname };
+        self.warn_of_optional_tls(&rpc);
         let agents = self.resolve_auto_encrypt(&rpc_files);
-        if serves_https && is_same && !asks_for_tls && !is_optional && agents == AgentCertificates::Installed {
+        if serves_https && shares_files && rpc.is_implied(self.is_server, agents) {
             self.warn_of_implied_tls(&rpc_files);
         }
-        let peers = match agents {
-            _ if is_optional => PeerCheck::Optional,
-            // A client agent accepts no RPCs, and it will be issued a certificate.
-            AgentCertificates::Requested => PeerCheck::ServersOnly,
-            _ if self.verifies_nodes(of_rpc, &rpc_files) => PeerCheck::Mutual,
-            _ => PeerCheck::ServersOnly,
-        };
-        let trust = match certificate_ttl {
-            _ if !rpc_files.has_authority() => NodeTrust::Plaintext,
-            Some(certificate_ttl) => NodeTrust::EnrolledServer { peers, certificate_ttl },
-            None if agents == AgentCertificates::Requested && self.config.peek(BUILTIN_CA) == Some(true) => {
-                NodeTrust::EnrolledClient { peers }
-            }
-            None => NodeTrust::External { peers, agents, accepts_host_names: !matches!(verify_names, Some((_, true))) },
-        };
-
+        let incoming = rpc.incoming(agents);
+        self.check_incoming(incoming, &rpc_files);
         self.refuse_plain_federation(&rpc_files);
-        let (shows_certificate_to_checks, server_name) = self.resolve_checks(&rpc_files);
-        let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_enabled)| *is_enabled);
-        let https_awaits_certificate = agents == AgentCertificates::Requested && !https_files.has_certificate();
-        let is_verified = https_awaits_certificate || peers == PeerCheck::Mutual && is_same;
-        if let (Some((key, true)), true) = (&of_https, serves_https && !is_verified) {
-            self.require_certificates(key, &https_files);
-        }
-        if serves_https && !https_awaits_certificate && !https_files.has_certificate() {
-            let reason = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
-                 generates them)";
-            self.config.warn("ports.https", reason);
+        let checks = self.resolve_checks(&rpc_files);
+
+        let https = HttpsTls {
+            named: &https_files,
+            verify_incoming: self.read_verify_incoming("https", "verify_incoming_https"),
+            rpc_files: &rpc_files.files,
+            agents,
+            peers: incoming.peer_check(),
+        };
+        if serves_https {
+            self.check_https(&https);
         }
 
-        let for_https = match https_awaits_certificate {
-            true if https_files.has_authority() => Some(https_files.files),
-            true => {
-                let TlsFiles { ca_file, ca_path, .. } = rpc_files.files.clone();
-                Some(TlsFiles { ca_file, ca_path, ..https_files.files })
-            }
-            false => for_https.filter(|_| https_files.has_certificate()),
-        };
         TlsSettings {
-            trust,
-            files: files.filter(|_| rpc_files.has_authority()),
-            https_files: for_https,
-            verify_incoming_https,
+            trust: rpc.trust(agents, builtin_ca),
+            files: if rpc_files.has_authority() { loaded_for_rpc } else { None },
+            https_files: https.files(loaded_for_https),
+            verify_incoming_https: is_on(https.verify_incoming.as_ref()),
             requested_names: self.read_requested_names(),
             check_authorities: super::checks::read_ca_bundle(self.config),
-            shows_certificate_to_checks,
-            server_name,
+            shows_certificate_to_checks: checks.shows_certificate,
+            server_name: checks.server_name,
             certificate_problem: None,
         }
     }
@@ -213,6 +206,12 @@ impl TlsResolver<'_> {
         let paths = [format!("tls.{purpose}.{key}"), format!("tls.defaults.{key}"), key.to_owned()];
         let written = paths.map(|path| self.config.get(&path, None::<T>, description).map(|value| (path, value)));
         written.into_iter().flatten()
+    }
+
+    /// Returns the setting of a boolean `key` that takes precedence.
+    fn read_flag(&mut self, purpose: &str, key: &str, description: &'static str) -> Option<WrittenFlag> {
+        let (key, value) = self.read::<bool>(purpose, key, description).next()?;
+        Some(WrittenFlag { key, value })
     }
 
     fn read_files(&mut self, purpose: &str) -> ConfiguredTlsFiles {
@@ -266,35 +265,25 @@ impl TlsResolver<'_> {
 
     /// Returns whether callers must present a certificate, and the path of the deciding key. At the top level, either
     /// the general key or `own_key` is enough to require one.
-    fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<(String, bool)> {
+    fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<WrittenFlag> {
         let description = "require incoming connections to present a certificate signed by a configured CA; by default \
                            off for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
-        let general = self.read::<bool>(purpose, "verify_incoming", description).next();
+        let general = self.read_flag(purpose, "verify_incoming", description);
         let own = self.config.get(own_key, None::<bool>, "like `verify_incoming`, for one kind of port");
-        if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
+        if general.as_ref().is_some_and(|flag| flag.key.starts_with("tls.")) {
             return general;
         }
-        let own = own.map(|is_enabled| (own_key.to_owned(), is_enabled));
-        general.into_iter().chain(own).max_by_key(|(_, is_enabled)| *is_enabled)
+        let own = own.map(|value| WrittenFlag { key: own_key.to_owned(), value });
+        general.into_iter().chain(own).max_by_key(|flag| flag.value)
     }
 
-    /// Returns whether plaintext is allowed with nodes that lack TLS, which requires both verify keys to be explicitly
-    /// false.
-    fn is_optional(
-        &mut self,
-        verify_incoming: Option<&(String, bool)>,
-        verify_outgoing: Option<(String, bool)>,
-        named: &ConfiguredTlsFiles,
-    ) -> bool {
-        let (Some((_, false)), Some((key, false)), true) = (verify_incoming, verify_outgoing, named.has_authority())
-        else {
-            return false;
-        };
+    /// Warns if plaintext is allowed with nodes that lack TLS.
+    fn warn_of_optional_tls(&mut self, rpc: &RpcTls<'_>) {
+        let Some(key) = rpc.plaintext_key() else { return };
         let reason = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
                    and any host in unauthenticated_networks is trusted as a server; remove \
                    both keys as soon as all nodes have certificates";
-        self.config.warn(&key, reason);
-        true
+        self.config.warn(key, reason);
     }
 
     /// Warns that a CA which may be meant for HTTPS cuts this node off from those without TLS, which Consul would reach.
@@ -309,7 +298,7 @@ impl TlsResolver<'_> {
 
     /// Reads `verify_outgoing` and `verify_server_hostname`. With a CA, calls to other nodes use TLS and are verified.
     /// Without one, enabling either key is an error.
-    fn read_verify_outgoing(&mut self, named: &ConfiguredTlsFiles) -> [Option<(String, bool)>; 2] {
+    fn read_verify_outgoing(&mut self, named: &ConfiguredTlsFiles) -> [Option<WrittenFlag>; 2] {
         let keys = [
             (
                 "verify_outgoing",
@@ -326,18 +315,20 @@ impl TlsResolver<'_> {
         keys.map(|(key, description)| {
             // The key is also accepted for HTTPS, which makes no outgoing calls.
             drop(self.read::<bool>("https", key, description));
-            let written = self.read::<bool>("internal_rpc", key, description).next();
-            if let (Some((path, true)), false) = (&written, named.has_authority()) {
+            let written = self.read_flag("internal_rpc", key, description);
+            if let Some(flag) = &written
+                && flag.value
+                && !named.has_authority()
+            {
                 let reason = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
-                self.config.refuse(path, reason);
+                self.config.refuse(&flag.key, reason);
             }
             written
         })
     }
 
-    /// Returns the lifetime of the certificates of the built-in CA, if this server has it, and marks the files that
-    /// use it.
-    fn resolve_builtin_ca(&mut self, rpc: &mut ConfiguredTlsFiles, https: &mut ConfiguredTlsFiles) -> Option<Duration> {
+    /// Returns this node's use of the built-in CA, and marks the files that depend on it.
+    fn resolve_builtin_ca(&mut self, rpc: &mut ConfiguredTlsFiles, https: &mut ConfiguredTlsFiles) -> BuiltinCaUse {
         const TTL: &str = "auto_encrypt.certificate_ttl";
         let description = "sign and renew the certificates of this server and of client agents with the CA that \
                            `tribune init` or `tribune join` has stored in the data directory; on a client agent with \
@@ -350,7 +341,8 @@ impl TlsResolver<'_> {
             if self.config.is_written(TTL) {
                 self.config.warn(TTL, &format!("has an effect only on servers with {BUILTIN_CA}"));
             }
-            return None;
+            let follows = self.config.peek(BUILTIN_CA) == Some(true);
+            return if follows { BuiltinCaUse::Follows } else { BuiltinCaUse::Unused };
         }
 
         if !(CERTIFICATE_TTL_MIN..=CERTIFICATE_TTL_MAX).contains(&ttl) {
@@ -371,7 +363,7 @@ impl TlsResolver<'_> {
             https.files.ca_path.clone_from(&rpc.files.ca_path);
             https.key_paths.clone_from(&rpc.key_paths);
         }
-        Some(ttl)
+        BuiltinCaUse::Signs { certificate_ttl: ttl }
     }
 
     /// Returns this node's part in `auto_encrypt`.
@@ -388,7 +380,7 @@ impl TlsResolver<'_> {
             self.config.refuse("auto_encrypt.tls", reason);
         }
 
-        let can_issue = named.has_authority() && named.has_certificate();
+        let can_issue = named.has_credentials();
         if issues && !can_issue {
             let reason = "needs a server certificate: set ca_file, cert_file and key_file (`tribune tls cert create \
                           -server` generates them)";
@@ -399,15 +391,16 @@ impl TlsResolver<'_> {
                        gossip key";
             self.config.warn("auto_encrypt.allow_tls", reason);
         }
-        match awaits {
-            true => AgentCertificates::Requested,
-            false if issues && can_issue => AgentCertificates::Issued,
-            false => AgentCertificates::Installed,
+        if awaits {
+            AgentCertificates::Requested
+        } else if issues && can_issue {
+            AgentCertificates::Issued
+        } else {
+            AgentCertificates::Installed
         }
     }
 
-    /// Returns whether health checks present this node's certificate, and the name expected of services that share it.
-    fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> (bool, Option<String>) {
+    fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> HealthCheckTls {
         let description = "present `cert_file` in health checks to services that request a client certificate";
         let shows = self.config.get("enable_agent_tls_for_checks", false, description);
         let description = "name accepted in a service's certificate besides its host, with \
@@ -419,12 +412,12 @@ impl TlsResolver<'_> {
             let reason = "needs a certificate: set cert_file and key_file";
             self.config.warn("enable_agent_tls_for_checks", reason);
         }
-        (shows, Some(server_name).filter(|name| !name.is_empty()))
+        HealthCheckTls { shows_certificate: shows, server_name: Some(server_name).filter(|name| !name.is_empty()) }
     }
 
     /// Rejects WAN join addresses without certificates, because traffic between datacenters requires mTLS.
     fn refuse_plain_federation(&mut self, named: &ConfiguredTlsFiles) {
-        if !self.is_server || named.has_authority() && named.has_certificate() {
+        if !self.is_server || named.has_credentials() {
             return;
         }
         for key in ["start_join_wan", "retry_join_wan"] {
@@ -443,24 +436,29 @@ impl TlsResolver<'_> {
         }
     }
 
-    /// Whether other nodes must present a certificate.
-    fn verifies_nodes(&mut self, written: Option<(String, bool)>, named: &ConfiguredTlsFiles) -> bool {
-        let has_credentials = named.has_authority() && named.has_certificate();
-        match written {
-            Some((key, true)) => {
-                self.require_certificates(&key, named);
-                true
+    /// Reports a `verify_incoming` for other nodes that cannot work, or that leaves a server unprotected.
+    fn check_incoming(&mut self, incoming: IncomingVerification<'_>, named: &ConfiguredTlsFiles) {
+        match incoming {
+            IncomingVerification::EnabledBy(key) => self.require_certificates(key, named),
+            IncomingVerification::DisabledBy(key) if self.is_server && named.has_credentials() => {
+                let reason = "is false: any host in unauthenticated_networks is trusted as a client \
+                              agent without a certificate, and can read and write all data regardless of \
+                              http_config; remove the key to require certificates";
+                self.config.warn(key, reason);
             }
-            Some((key, false)) => {
-                if has_credentials && self.is_server {
-                    let reason = "is false: any host in unauthenticated_networks is trusted as a client \
-                               agent without a certificate, and can read and write all data regardless of \
-                               http_config; remove the key to require certificates";
-                    self.config.warn(&key, reason);
-                }
-                false
-            }
-            None => has_credentials,
+            _ => {}
+        }
+    }
+
+    /// Reports the files that the HTTPS port lacks.
+    fn check_https(&mut self, https: &HttpsTls<'_>) {
+        if let Some(key) = https.unchecked_key() {
+            self.require_certificates(key, https.named);
+        }
+        if https.certificate() == HttpsCertificate::Missing {
+            let reason = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
+                 generates them)";
+            self.config.warn("ports.https", reason);
         }
     }
 
@@ -498,9 +496,10 @@ impl TlsResolver<'_> {
         if named.key_paths.is_empty() {
             return None;
         }
-        let loaded = match self.config.text_only {
-            true => named.files.check_pair().map(|()| None),
-            false => TlsCredentials::load(&named.files, self.domain).map(Some),
+        let loaded = if self.config.text_only {
+            named.files.check_pair().map(|()| None)
+        } else {
+            TlsCredentials::load(&named.files, self.domain).map(Some)
         };
         match loaded {
             Ok(None) => {}
@@ -571,6 +570,16 @@ mod tests {
     fn refuse(text: &str, expected: &str) {
         let refused = resolve(text).unwrap_err().to_string();
         assert!(refused.contains(expected), "{text}: {refused}");
+    }
+
+    impl ConfiguredTlsFiles {
+        /// Names these files, which need not exist.
+        pub(super) fn with(ca_file: Option<&str>, cert_file: Option<&str>) -> Self {
+            let ca_file = ca_file.map(PathBuf::from);
+            let cert_file = cert_file.map(PathBuf::from);
+            let files = TlsFiles { ca_file, cert_file, ..TlsFiles::default() };
+            Self { files, key_paths: BTreeMap::new(), is_builtin: false }
+        }
     }
 
     struct TestDir(tempfile::TempDir);
