@@ -4,6 +4,7 @@ pub(crate) mod blocking;
 pub(crate) mod body_history;
 pub(crate) mod cacheable_query;
 pub(crate) mod content_index;
+pub(crate) mod copy_wait;
 pub(crate) mod datacenter_read;
 pub(crate) mod fair_queue;
 pub(crate) mod federated;

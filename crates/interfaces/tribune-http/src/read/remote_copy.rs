@@ -18,17 +18,11 @@ use tribune_core::{Authority, Index, reauthorize_after};
 
 use crate::error::Error;
 use crate::read::content_index::describes_content;
+use crate::read::copy_wait::{CopyAgeVerdict, CopyObservation, CopyRequest, CopyStep, CopyWait};
 use crate::read::federated::FederatedResponse;
 use crate::read::federated_wait::issue_content_index;
 use crate::read::parsed_read::ParsedRead;
 use crate::read::response_cache::RenderedJson;
-
-/// Maximum wait of a client whose index is ahead of the copy. The copy lags by a second at most, so after this time the
-/// index must be from before a rebuild or a loss of rights, and the client needs the current response.
-const CATCH_UP_MAX: Duration = Duration::from_secs(5);
-
-/// Interval at which a query checks stale data that will become too old for it during its wait.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A response extension for a stale read of another datacenter that has to be forwarded after all.
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +36,18 @@ impl UnansweredStaleRead {
     /// Completes the response to the forwarded read.
     pub fn finish(self, response: Response) -> Response {
         mark_gap(response, self.copy_gap)
+    }
+}
+
+/// The parts of a response whose change ends a blocking query.
+struct CopyContent {
+    signal: u64,
+    json: Arc<RenderedJson>,
+}
+
+impl PartialEq for CopyContent {
+    fn eq(&self, other: &Self) -> bool {
+        self.signal == other.signal && self.json.same_as(&other.json)
     }
 }
 
@@ -59,13 +65,17 @@ where
     if read.is_for_web_ui() && !read.wants_cached {
         return Ok(hand_back("the web UI shows a response as live", None));
     }
-    let known = read.options.index;
     let started = Instant::now();
     let wait = read.dc.jitter.add_to(read.options.wait);
-    let first_offset = IndexOffset::of(&watch.caller);
+    let mut copy_wait: CopyWait<CopyContent> = CopyWait::new(CopyRequest {
+        known: read.options.index,
+        wants_cached: read.wants_cached,
+        requested_wait: read.options.wait,
+        wait,
+        first_offset: IndexOffset::of(&watch.caller),
+        started,
+    });
     let mut waiting = None;
-    // The body and the signal that the client has, once the copy has been at its index.
-    let mut seen: Option<(Arc<RenderedJson>, u64)> = None;
     let mut _kept;
     loop {
         let generation = remote.generation();
@@ -77,53 +87,49 @@ where
             watch.caller = read.dc.authorizer.renew(&watch.caller).await?;
             continue;
         }
-        // New rights end the wait of a stale read even with the same body, as they end that of a forwarded one.
-        let has_new_rights = !read.wants_cached && IndexOffset::of(&watch.caller) != first_offset;
-        let wait_left = if has_new_rights {
-            Some(Duration::ZERO)
-        } else {
-            waiting.as_ref().map(|_| read.options.wait.saturating_sub(started.elapsed()))
-        };
+
+        let offset = IndexOffset::of(&watch.caller);
+        let wait_left = copy_wait.wait_left(offset, Instant::now());
         let Some((federated, position)) = evaluated else {
             let unanswered = UnansweredStaleRead { wait_left, copy_gap: copy_gap(read, remote, &watch) };
             return Ok(hand_back_as("the copy cannot answer", unanswered));
         };
-        let is_current = federated.age.is_none();
-        if !accepts_age(read, position.age, is_current) {
-            if read.wants_cached {
+        let copy = CopyObservation {
+            content: CopyContent { signal: federated.signal, json: Arc::clone(&federated.shared.rendered.json) },
+            age: classify_age(read, position.age, federated.age.is_none(), wait),
+            is_absent: position.is_absent,
+            offset,
+        };
+        let step = copy_wait.next(copy, || index_of(read, &federated, position, &watch.caller), Instant::now());
+        let until = match step {
+            CopyStep::Respond(index) => return Ok(federated.into_copy_response(read, index, position.age).await),
+            CopyStep::Forward(reason) => return Ok(hand_back(reason, wait_left)),
+            CopyStep::Fail => {
+                debug!(age = ?position.age, "failing a cached read because the copy is older than it accepts");
                 return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
             }
-            return Ok(hand_back("the copy is older than the request accepts", wait_left));
-        }
-
-        let index = index_of(read, &federated, position, &watch.caller);
-        if position.is_absent && !is_current && index < known {
-            return Ok(hand_back("the client may have seen a service that the stale copy lacks", wait_left));
-        }
-        let json = &federated.shared.rendered.json;
-        // The index can advance without a change to the response.
-        let is_new = match &seen {
-            Some((body, signal)) => *signal != federated.signal || !body.same_as(json),
-            None => index > known,
+            CopyStep::WaitUntil(until) => until,
         };
-        let mut until = started + if index < known { wait.min(CATCH_UP_MAX) } else { wait };
-        if is_new || has_new_rights || Instant::now() >= until {
-            return Ok(federated.into_copy_response(read, index, position.age).await);
-        }
 
-        if index == known {
-            seen = Some((Arc::clone(json), federated.signal));
-        }
-        if !is_current && !accepts_age(read, position.age + wait, false) {
-            // The mirror does not know the request's limit.
-            until = until.min(Instant::now() + EXPIRY_CHECK_INTERVAL);
-        }
         _kept = federated.shared.source.keep_for(&read.options.client)?;
         drop(federated);
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let change = timeout_at(until, remote.wait_for_change(&watch, generation));
         let (_, renewed) = Box::pin(reauthorize_after(&*read.dc.authorizer, &watch.caller, change)).await?;
         watch.caller = renewed;
+    }
+}
+
+/// Compares the age of the copy with the limit of a request that may last for `wait`.
+fn classify_age(read: &ParsedRead, age: Duration, is_current: bool, wait: Duration) -> CopyAgeVerdict {
+    if !accepts_age(read, age, is_current) {
+        CopyAgeVerdict::TooOld
+    } else if is_current {
+        CopyAgeVerdict::Current
+    } else if accepts_age(read, age.saturating_add(wait), false) {
+        CopyAgeVerdict::Stale
+    } else {
+        CopyAgeVerdict::Expiring
     }
 }
 
@@ -140,9 +146,10 @@ fn index_of(read: &ParsedRead, federated: &FederatedResponse, position: CopyPosi
         return IndexOffset::of(caller).mirror_index(position);
     }
     let hash = federated.content_hash();
-    match describes_content(read.options.index, hash) {
-        true => read.options.index,
-        false => issue_content_index(read, &federated.shared.entry, hash),
+    if describes_content(read.options.index, hash) {
+        read.options.index
+    } else {
+        issue_content_index(read, &federated.shared.entry, hash)
     }
 }
 
