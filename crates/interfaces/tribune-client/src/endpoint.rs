@@ -56,6 +56,12 @@ pub(crate) struct RawResponse {
     pub(crate) body: Bytes,
 }
 
+/// A response body, or as much of it as a limit allows.
+struct BoundedBody {
+    bytes: Bytes,
+    is_whole: bool,
+}
+
 /// The error of one attempt, classified by whether it may be retried.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
@@ -190,14 +196,14 @@ impl AgentEndpoint {
         let status = response.status();
         let headers = response.headers().clone();
         let limit = if status.is_success() { self.response_bytes_max } else { ERROR_TEXT_BYTES_MAX };
-        let (body, whole) = self.read_body(response, limit).await?;
+        let BoundedBody { bytes: body, is_whole } = self.read_body(response, limit).await?;
         if status == StatusCode::NOT_FOUND && request.not_found_is_empty && body.is_empty() {
             return Ok(RawResponse { address: self.address.clone(), headers, body: Bytes::from_static(b"[]") });
         }
         if !status.is_success() {
             return Err(classify_error_response(status, &body));
         }
-        if !whole {
+        if !is_whole {
             return Err(AttemptError::Final(Error::Malformed {
                 address: self.address.clone(),
                 reason: format!("body is larger than {limit} bytes; narrow the query, or raise `response_bytes_max`"),
@@ -206,8 +212,8 @@ impl AgentEndpoint {
         Ok(RawResponse { address: self.address.clone(), headers, body })
     }
 
-    /// Reads at most `limit` bytes. The flag is `true` if that was the whole body.
-    async fn read_body(&self, mut response: reqwest::Response, limit: usize) -> Result<(Bytes, bool), AttemptError> {
+    /// Reads at most `limit` bytes.
+    async fn read_body(&self, mut response: reqwest::Response, limit: usize) -> Result<BoundedBody, AttemptError> {
         let mut body = BytesMut::new();
         loop {
             let chunk = timeout(self.request_timeout, response.chunk()).await;
@@ -215,9 +221,9 @@ impl AgentEndpoint {
                 Ok(Some(chunk)) if body.len() + chunk.len() <= limit => body.extend_from_slice(&chunk),
                 Ok(Some(chunk)) => {
                     body.extend_from_slice(&chunk[..limit - body.len()]);
-                    return Ok((body.freeze(), false));
+                    return Ok(BoundedBody { bytes: body.freeze(), is_whole: false });
                 }
-                Ok(None) => return Ok((body.freeze(), true)),
+                Ok(None) => return Ok(BoundedBody { bytes: body.freeze(), is_whole: true }),
                 Err(error) => {
                     let address = self.address.clone();
                     let reason = root_cause(&error);
@@ -249,7 +255,7 @@ impl AgentPermit<'_> {
             Ok(response) if !response.status().is_success() => {
                 let status = response.status();
                 let body = self.endpoint.read_body(response, ERROR_TEXT_BYTES_MAX).await;
-                body.and_then(|(text, _)| Err(classify_error_response(status, &text)))
+                body.and_then(|body| Err(classify_error_response(status, &body.bytes)))
             }
             outcome => outcome,
         };

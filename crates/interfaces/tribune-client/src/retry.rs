@@ -86,16 +86,26 @@ mod tests {
         assert_eq!(policy.backoff_delay(3, 0.5), Duration::from_secs(2));
     }
 
+    /// Returns how many of 100 withdrawals succeed.
+    fn count_withdrawals(budget: &mut RetryBudget) -> usize {
+        let mut granted = 0;
+        for _ in 0..100 {
+            if budget.try_withdraw() {
+                granted += 1;
+            }
+        }
+        granted
+    }
+
     #[test]
     fn retry_budget_is_depleted_and_refilled_by_successes() {
         let mut budget = RetryBudget::default();
-        let spent = (0..100).filter(|_| budget.try_withdraw()).count();
-        assert_eq!(spent, RetryBudget::RETRIES_MAX as usize);
+        assert_eq!(count_withdrawals(&mut budget), RetryBudget::RETRIES_MAX as usize);
         (0..9).for_each(|_| budget.deposit());
         assert!(!budget.try_withdraw());
         budget.deposit();
         assert!(budget.try_withdraw());
         (0..10_000).for_each(|_| budget.deposit());
-        assert_eq!((0..100).filter(|_| budget.try_withdraw()).count(), RetryBudget::RETRIES_MAX as usize);
+        assert_eq!(count_withdrawals(&mut budget), RetryBudget::RETRIES_MAX as usize);
     }
 }

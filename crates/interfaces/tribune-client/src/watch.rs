@@ -165,8 +165,10 @@ enum WatchPacing {
 
 impl WatchPacing {
     fn after_unchanged(self, waited: bool) -> Self {
+        if waited {
+            return Self::Waited;
+        }
         match self {
-            _ if waited => Self::Waited,
             // The outage is over. Its attempts would otherwise lead straight to the longest delay.
             Self::Outage(_) => Self::BackingOff(1),
             _ => Self::BackingOff(self.next_attempt()),

@@ -55,6 +55,13 @@ pub(crate) struct ResponseRateLimiter {
     hash: RandomState,
 }
 
+/// The prefix of a client's address, without the host bits.
+#[derive(Hash)]
+enum ClientNetwork {
+    V4(u64),
+    V6(u128),
+}
+
 impl Default for ResponseRateLimiter {
     fn default() -> Self {
         let counters = (0..COUNTERS).map(|_| AtomicU64::new(0)).collect();
@@ -82,15 +89,15 @@ impl ResponseRateLimiter {
     }
 }
 
-fn network_bits(limit: &DnsRateLimit, client: IpAddr) -> (bool, u128) {
+fn network_bits(limit: &DnsRateLimit, client: IpAddr) -> ClientNetwork {
     match client {
         IpAddr::V4(ip) => {
             let host_bits = 32 - u32::from(limit.ipv4_prefix.min(32));
-            (false, u128::from(u64::from(ip.to_bits()) >> host_bits))
+            ClientNetwork::V4(u64::from(ip.to_bits()) >> host_bits)
         }
         IpAddr::V6(ip) => {
             let host_bits = 128 - u32::from(limit.ipv6_prefix.min(128));
-            (true, ip.to_bits().checked_shr(host_bits).unwrap_or(0))
+            ClientNetwork::V6(ip.to_bits().checked_shr(host_bits).unwrap_or(0))
         }
     }
 }

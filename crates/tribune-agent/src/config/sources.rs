@@ -61,7 +61,8 @@ impl ConfigSources {
             return self.read_over(Some(hcl::parse(text, ENROLLED_CONFIG_FILE, ConfigFormat::Hcl)));
         }
         let config = self.read_over(None);
-        let (data_dir, _) = locate(config.peek::<String>("data_dir").filter(|_| !self.is_dev).map(PathBuf::from), None);
+        let configured = if self.is_dev { None } else { config.peek::<String>("data_dir").map(PathBuf::from) };
+        let (data_dir, _) = locate(configured, None);
         let enrolled = data_dir.map(|dir| dir.join(ENROLLMENT_DIR).join(ENROLLED_CONFIG_FILE));
         match enrolled.filter(|file| file.exists()) {
             Some(file) => self.read_over(Some(read_file(&file, ConfigFormat::Hcl))),

@@ -20,6 +20,7 @@ use tribune_core::{
     State, Topic,
 };
 
+use self::AnswerTiming::{Deferred, Immediate};
 use super::*;
 use crate::cache::CONNECTION_BYTES_MAX;
 use crate::config::{Config, LiveDnsConfig};
@@ -300,18 +301,25 @@ impl Servers {
     }
 }
 
+/// Whether an answer had to wait for a remote lookup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AnswerTiming {
+    Immediate,
+    Deferred,
+}
+
 /// Returns the response code, the addresses, and whether a remote lookup was needed.
-async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
+async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, AnswerTiming) {
     let mut answering = handler.answer_packet(foreign(name), PEER, Protocol::Udp).boxed();
     let immediate = answering.as_mut().now_or_never();
-    let is_deferred = immediate.is_none();
+    let timing = if immediate.is_some() { Immediate } else { Deferred };
     let out = match immediate {
         Some(response) => response.unwrap(),
         None => answering.await.unwrap(),
     };
     let message = Message::from_vec(&out).unwrap();
     let addresses = message.answers.iter().map(|record| record.data.to_string()).collect();
-    (out[3] & 0x0f, addresses, is_deferred)
+    (out[3] & 0x0f, addresses, timing)
 }
 
 fn agent(cached: bool, are_reachable: bool) -> DnsHandler {
@@ -325,30 +333,30 @@ fn agent(cached: bool, are_reachable: bool) -> DnsHandler {
 #[tokio::test]
 async fn client_agent_queries_servers_on_cache_miss() {
     let local = "10.0.0.1".to_owned();
-    for (cached, is_deferred) in [(true, false), (false, true)] {
+    for (cached, timing) in [(true, Immediate), (false, Deferred)] {
         let agent = agent(cached, true);
         for name in ["web.service.consul", "web.service.dc1.consul", "n1.node.consul", "12.node.consul"] {
-            assert_eq!(resolve(&agent, name).await, (0, vec![local.clone()], is_deferred), "{name}");
+            assert_eq!(resolve(&agent, name).await, (0, vec![local.clone()], timing), "{name}");
         }
-        assert_eq!(resolve(&agent, "db.service.consul").await, (3, Vec::new(), is_deferred));
-        assert_eq!(resolve(&agent, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
-        assert_eq!(resolve(&agent, "non.sense.consul").await, (3, Vec::new(), false));
-        assert_eq!(resolve(&agent, "example.org").await, (5, Vec::new(), false));
+        assert_eq!(resolve(&agent, "db.service.consul").await, (3, Vec::new(), timing));
+        assert_eq!(resolve(&agent, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], Immediate));
+        assert_eq!(resolve(&agent, "non.sense.consul").await, (3, Vec::new(), Immediate));
+        assert_eq!(resolve(&agent, "example.org").await, (5, Vec::new(), Immediate));
     }
     let isolated = agent(false, false);
-    assert_eq!(resolve(&isolated, "web.service.consul").await, (2, Vec::new(), true));
-    assert_eq!(resolve(&isolated, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
+    assert_eq!(resolve(&isolated, "web.service.consul").await, (2, Vec::new(), Deferred));
+    assert_eq!(resolve(&isolated, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], Immediate));
 }
 
 #[tokio::test]
 async fn remote_answers_are_cached_and_use_wan_addresses() {
-    for (cached, is_deferred) in [(true, false), (false, true)] {
+    for (cached, timing) in [(true, Immediate), (false, Deferred)] {
         let agent = agent(cached, true);
         let wan = vec!["198.51.100.1".to_owned()];
         for name in ["web.service.dc2.consul", "n1.node.dc2.consul"] {
-            assert_eq!(resolve(&agent, name).await, (0, wan.clone(), is_deferred), "{name}");
+            assert_eq!(resolve(&agent, name).await, (0, wan.clone(), timing), "{name}");
         }
-        assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), is_deferred));
+        assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), timing));
     }
 
     // The shared cache keeps datacenters separate.
@@ -369,16 +377,16 @@ async fn remote_answers_are_cached_and_use_wan_addresses() {
 async fn client_agent_executes_prepared_queries_on_servers() {
     let local = vec!["10.0.0.1".to_owned()];
     let wan = vec!["198.51.100.1".to_owned()];
-    for (cached, is_deferred) in [(true, false), (false, true)] {
+    for (cached, timing) in [(true, Immediate), (false, Deferred)] {
         let agent = agent(cached, true);
         for (name, found) in [("here", &local), ("there", &wan), ("here.query.dc2", &wan)] {
             let name = if name.contains('.') { format!("{name}.consul") } else { format!("{name}.query.consul") };
-            assert_eq!(resolve(&agent, &name).await, (0, found.clone(), is_deferred), "{name}");
+            assert_eq!(resolve(&agent, &name).await, (0, found.clone(), timing), "{name}");
         }
-        assert_eq!(resolve(&agent, "there.query.dc1.consul").await, (0, wan.clone(), is_deferred));
-        assert_eq!(resolve(&agent, "absent.query.consul").await, (3, Vec::new(), is_deferred));
+        assert_eq!(resolve(&agent, "there.query.dc1.consul").await, (0, wan.clone(), timing));
+        assert_eq!(resolve(&agent, "absent.query.consul").await, (3, Vec::new(), timing));
         // An unknown result is SERVFAIL, not NXDOMAIN.
-        assert_eq!(resolve(&agent, "lost.query.consul").await, (2, Vec::new(), true));
+        assert_eq!(resolve(&agent, "lost.query.consul").await, (2, Vec::new(), Deferred));
     }
 }
 
@@ -410,15 +418,15 @@ fn with_query(remote: Arc<dyn Resolver>, datacenters: Vec<String>) -> DnsHandler
 
 #[tokio::test]
 async fn server_fails_over_prepared_query_without_local_instances() {
-    for (cached, is_deferred) in [(true, false), (false, true)] {
+    for (cached, timing) in [(true, Immediate), (false, Deferred)] {
         let fails_over = with_query(Servers::new(cached, true), vec!["dc3".to_owned()]);
         let local = vec!["10.0.0.1".to_owned()];
-        assert_eq!(resolve(&fails_over, "there.query.consul").await, (0, local, is_deferred));
+        assert_eq!(resolve(&fails_over, "there.query.consul").await, (0, local, timing));
     }
     let stays = with_query(Servers::new(true, true), Vec::new());
-    assert_eq!(resolve(&stays, "there.query.consul").await, (3, Vec::new(), false));
+    assert_eq!(resolve(&stays, "there.query.consul").await, (3, Vec::new(), Immediate));
     let alone = with_query(Arc::new(NoOtherDatacenters), vec!["dc3".to_owned()]);
-    assert_eq!(resolve(&alone, "there.query.consul").await, (3, Vec::new(), true));
+    assert_eq!(resolve(&alone, "there.query.consul").await, (3, Vec::new(), Deferred));
 }
 
 #[tokio::test]
@@ -430,8 +438,8 @@ async fn server_without_catalog_returns_servfail_not_nxdomain() {
             assert_eq!((code, addresses), (2, Vec::new()), "{name}");
         }
         // Names that need no catalog still resolve.
-        assert_eq!(resolve(&blank, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
-        assert_eq!(resolve(&blank, "example.org").await, (5, Vec::new(), false));
+        assert_eq!(resolve(&blank, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], Immediate));
+        assert_eq!(resolve(&blank, "example.org").await, (5, Vec::new(), Immediate));
     }
 }
 

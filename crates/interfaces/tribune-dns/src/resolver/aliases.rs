@@ -67,7 +67,9 @@ impl DnsResolver {
                 _ if requires_addresses(kind) => return DeferredOutcome::Failed,
                 _ => FollowedAlias { marks: vec![ExtendedDnsError::NoReachableAuthority], ..FollowedAlias::default() },
             };
-            if let Some(outside) = followed.outside.filter(|_| deferred.recurses) {
+            if deferred.recurses
+                && let Some(outside) = followed.outside
+            {
                 let Some(found) = self.query_recursors(deferred, &outside, kind, until).await else {
                     return DeferredOutcome::Failed;
                 };

@@ -467,9 +467,10 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
             while let Ok(length) = client.receive(&mut buffer) {
                 elapsed = started.elapsed();
                 let answer = Message::from_vec(&buffer[..length]).unwrap();
-                match answer.metadata.truncation {
-                    true => slipped += 1,
-                    false => full += answer.answers.len().min(1),
+                if answer.metadata.truncation {
+                    slipped += 1;
+                } else {
+                    full += answer.answers.len().min(1);
                 }
                 assert!(answer.metadata.truncation != (length > packet.len()));
             }

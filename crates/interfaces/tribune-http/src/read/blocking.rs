@@ -408,15 +408,15 @@ impl DatacenterContext {
     }
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
-    /// index. On a cache miss, `prepare` returns whether the response is large, and the function that renders it and
-    /// notes omissions. `is_shared` tells that nothing in this version is hidden from the caller.
+    /// index. `prepare` is called only on a cache miss. `is_shared` tells that nothing in this version is hidden from
+    /// the caller.
     pub(crate) async fn render_version<R>(
         &self,
         entry: Arc<ResponseCacheEntry>,
         version: u64,
         is_shared: bool,
         client: &RenderingClient,
-        prepare: impl FnOnce() -> (bool, R),
+        prepare: impl FnOnce() -> PreparedRendering<R>,
     ) -> Result<CachedRendering, ApiError>
     where
         R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
@@ -430,7 +430,7 @@ impl DatacenterContext {
         let (rendered, is_cache_hit) = match rendering.completed() {
             Some(rendered) => (rendered, !is_first_use),
             None => {
-                let (is_large, render) = prepare();
+                let PreparedRendering { is_large, render } = prepare();
                 let render = move || {
                     let omission = AtomicBool::new(false);
                     let plain = render(&omission)?;
@@ -558,6 +558,13 @@ impl Drop for WaitingQuery {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
+}
+
+/// A response that is ready to be rendered.
+pub(crate) struct PreparedRendering<R> {
+    pub(crate) is_large: bool,
+    /// The function that renders it and notes omissions.
+    pub(crate) render: R,
 }
 
 /// A response from the cache, shared with other clients.

@@ -56,7 +56,8 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
         let query = Query::from_request_parts(parts, state).await?;
         let requested = query.read_options(context.dc.config.waits)?;
         let options = EffectiveReadOptions::new(&requested, parts, &context);
-        let directives = parts.headers.get(CACHE_CONTROL).and_then(|it| it.to_str().ok()).filter(|_| requested.cached);
+        let directives =
+            if requested.cached { parts.headers.get(CACHE_CONTROL).and_then(|it| it.to_str().ok()) } else { None };
         let cache_control = directives.map(CacheControl::parse).transpose()?.map(Box::new);
         let parsed = ParsedRead {
             server_context: context.shared_state(),
@@ -220,9 +221,8 @@ impl DatacenterRead {
         render: impl RenderJson,
         missing: Error,
     ) -> Result<Response, Error> {
-        let respond = |found: Bytes| match found.is_empty() {
-            true => missing.into_response(),
-            false => JsonBody::from(found).into_response(),
+        let respond = |found: Bytes| {
+            if found.is_empty() { missing.into_response() } else { JsonBody::from(found).into_response() }
         };
         self.respond_with(query, render, respond).await
     }

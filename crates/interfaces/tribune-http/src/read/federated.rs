@@ -19,7 +19,7 @@ use tribune_raft::LeaderStatus;
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
-use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedRendering};
+use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedRendering, PreparedRendering};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::parsed_read::ParsedRead;
@@ -79,8 +79,10 @@ impl FederatedScope {
             (Some(name), None) if name.eq_ignore_ascii_case(ALL_DATACENTERS) => Self::All,
             (Some(name), None) => {
                 let accepts_copy = read.requested.cached || read.options.consistency == ReadConsistency::Stale;
-                let name = DatacenterName::new(name.to_lowercase()).ok().filter(|_| accepts_copy);
-                Self::Cached(name.ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?)
+                match DatacenterName::new(name.to_lowercase()) {
+                    Ok(name) if accepts_copy => Self::Cached(name),
+                    _ => return Err(ApiError::server_error(NO_PATH_TO_DATACENTER)),
+                }
             }
         };
 
@@ -136,7 +138,7 @@ impl FederatedResponse {
             let bytes =
                 |part: &FoundRecords| part.state.estimated_bytes(query.topics.subject(), RENDERED_INLINE_BYTES_MAX);
             let is_large = query.is_slow || parts.iter().map(bytes).sum::<usize>() >= RENDERED_INLINE_BYTES_MAX;
-            (is_large, move |omission: &AtomicBool| render(&parts, omission))
+            PreparedRendering { is_large, render: move |omission: &AtomicBool| render(&parts, omission) }
         };
         let shared = read.dc.render_version(entry, version, is_shared, &read.options.client, prepare).await?;
         Ok(Self { shared, unreachable, age, signal: 0, position, sources })

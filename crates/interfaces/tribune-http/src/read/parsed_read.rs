@@ -50,7 +50,7 @@ impl ParsedRead {
     /// Counts this request for a local service. A blocking query counts as waiting until the result is dropped.
     pub(crate) fn note_service_client(&self, service: &FoldedName) -> Option<WaitingServiceClient> {
         let client = self.client.note_request(&self.dc.service_clients, service);
-        client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait)
+        if self.options.index > Index(0) { client.map(ServiceClient::wait) } else { None }
     }
 
     /// Returns the source of remote instances. Their datacenter counts the read as a use, unless it is the web UI's.

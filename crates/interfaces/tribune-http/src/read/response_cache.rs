@@ -182,8 +182,10 @@ impl ResponseCache {
         client: &RenderingClient,
         takes_gzip: bool,
     ) -> JsonBody {
+        if !takes_gzip {
+            return text.plain.clone().into();
+        }
         let gzip = match text.gzip.get() {
-            _ if !takes_gzip => None,
             Some(gzip) => gzip.clone(),
             None => Box::pin(self.compress(entry, text, client)).await,
         };
@@ -451,24 +453,30 @@ mod tests {
         FilteredJson { plain, is_filtered: false }
     }
 
-    /// Returns the response and whether it was cached; `None` if there is a newer one.
+    struct FetchedResponse {
+        rendered: Arc<RenderedResponse>,
+        was_cached: bool,
+    }
+
+    /// Returns the response at `index`, or `None` if there is a newer one.
     async fn fetch(
         cache: &ResponseCache,
         index: u64,
         render: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
-    ) -> Result<Option<(Arc<RenderedResponse>, bool)>, ApiError> {
+    ) -> Result<Option<FetchedResponse>, ApiError> {
         let slot = cache.entry(key("question")).await;
         Ok(match slot.lookup(Index(index)) {
-            ResponseLookup::Hit(rendered) => Some((rendered, true)),
+            ResponseLookup::Hit(rendered) => Some(FetchedResponse { rendered, was_cached: true }),
             ResponseLookup::Miss(rendering) => {
                 let render = || render().map(unfiltered);
-                Some((cache.render_once(&slot, rendering, &RenderingClient::any(), false, render).await?, false))
+                let rendered = cache.render_once(&slot, rendering, &RenderingClient::any(), false, render).await?;
+                Some(FetchedResponse { rendered, was_cached: false })
             }
             ResponseLookup::Outdated => None,
         })
     }
 
-    async fn show(cache: &ResponseCache, index: u64, text: &str) -> Option<(Arc<RenderedResponse>, bool)> {
+    async fn show(cache: &ResponseCache, index: u64, text: &str) -> Option<FetchedResponse> {
         let text = text.as_bytes().to_vec();
         fetch(cache, index, || Ok(text)).await.unwrap()
     }
@@ -476,12 +484,12 @@ mod tests {
     #[tokio::test]
     async fn an_index_is_rendered_once() {
         let cache = ResponseCache::new(1 << 20);
-        let (first, was_cached) = show(&cache, 5, "a").await.unwrap();
+        let FetchedResponse { rendered: first, was_cached } = show(&cache, 5, "a").await.unwrap();
         assert!(!was_cached);
-        let (second, was_cached) = show(&cache, 5, "never rendered").await.unwrap();
+        let FetchedResponse { rendered: second, was_cached } = show(&cache, 5, "never rendered").await.unwrap();
         assert!(was_cached);
         assert!(Arc::ptr_eq(&first, &second));
-        let (third, _) = show(&cache, 6, "b").await.unwrap();
+        let third = show(&cache, 6, "b").await.unwrap().rendered;
         assert_eq!((third.index, &third.json.plain[..]), (Index(6), &b"b"[..]));
         assert!(show(&cache, 5, "old").await.is_none(), "an older state must not replace the response");
     }
@@ -489,14 +497,14 @@ mod tests {
     #[tokio::test]
     async fn identical_body_is_shared_across_indexes() {
         let cache = ResponseCache::new(1 << 20);
-        let (first, _) = show(&cache, 5, "a").await.unwrap();
-        let (second, _) = show(&cache, 6, "a").await.unwrap();
+        let first = show(&cache, 5, "a").await.unwrap().rendered;
+        let second = show(&cache, 6, "a").await.unwrap().rendered;
         assert!(Arc::ptr_eq(&first.json, &second.json));
         assert!(second.was_current_at(Index(5)));
         assert!(!second.was_current_at(Index(4)) && !second.was_current_at(Index(0)));
-        let (third, _) = show(&cache, 7, "b").await.unwrap();
+        let third = show(&cache, 7, "b").await.unwrap().rendered;
         assert!(!first.json.same_as(&third.json) && !third.was_current_at(Index(6)));
-        let (fourth, _) = show(&cache, 8, "a").await.unwrap();
+        let fourth = show(&cache, 8, "a").await.unwrap().rendered;
         assert!(first.json.same_as(&fourth.json) && !Arc::ptr_eq(&first.json, &fourth.json));
     }
 
@@ -515,13 +523,13 @@ mod tests {
         };
         fetch(&cache, 5, render).await.unwrap();
 
-        let (newer, _) = receiver.recv().unwrap().unwrap();
+        let newer = receiver.recv().unwrap().unwrap().rendered;
         assert!(newer.was_current_at(Index(5)) && !newer.was_current_at(Index(4)));
 
-        let (newest, _) = show(&cache, 7, "b").await.unwrap();
+        let newest = show(&cache, 7, "b").await.unwrap().rendered;
         assert!(newest.was_current_at(Index(5)) && newest.was_current_at(Index(6)));
         assert!(newest.late_renderings.is_empty());
-        let (changed, _) = show(&cache, 8, "c").await.unwrap();
+        let changed = show(&cache, 8, "c").await.unwrap().rendered;
         assert!(!changed.was_current_at(Index(5)) && !changed.was_current_at(Index(7)));
     }
 
@@ -552,7 +560,7 @@ mod tests {
             assert!(fetch(&cache, index, || Err(ApiError::bad_request("no"))).await.is_err());
         }
         assert!(slot.newest.load().previous.load().is_none(), "failed renderings must not accumulate");
-        assert!(!show(&cache, 3, "a").await.unwrap().1);
+        assert!(!show(&cache, 3, "a").await.unwrap().was_cached);
     }
 
     #[tokio::test]
@@ -561,7 +569,7 @@ mod tests {
         let client = RenderingClient::any();
         for length in [GZIP_BYTES_MIN - 1, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX + 1] {
             let text = "x".repeat(length);
-            let (rendered, _) = show(&cache, length as u64, &text).await.unwrap();
+            let rendered = show(&cache, length as u64, &text).await.unwrap().rendered;
             let slot = cache.entry(key("question")).await;
             let plain = body(cache.to_body(&slot, &rendered.json, &client, false).await).await;
             assert_eq!(plain, (None, Bytes::from(text.clone())));

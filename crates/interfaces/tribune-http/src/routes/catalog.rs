@@ -196,12 +196,13 @@ async fn node_with_services(
     let view = state.view(&read.context.authority);
     let by_id = view.node(name_or_id.as_str()).is_none() && may_be_id_prefix(view, name_or_id.as_str());
     let addresses = read.query.addresses();
-    let query = match by_id {
-        true => node_id_query(view, &selection, route, &name_or_id),
-        false => CacheableQuery {
+    let query = if by_id {
+        node_id_query(view, &selection, route, &name_or_id)
+    } else {
+        CacheableQuery {
             wakes_on: selection.wake_condition_without_checks(),
             ..selection.to_node_query(route, &name_or_id)
-        },
+        }
     };
     let datacenter = read.dc.config.name.clone();
     read.respond_from(state, query, move |view, layout| {

@@ -75,8 +75,14 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
     let query = CacheableQuery::new("/v1/config/", kind.as_str(), Topic::Config);
     let list = move |view: View<'_>, layout| {
         let may_read = || required_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
-        let entries = view.state().config_entries(kind).filter(|_| view.shows(may_read()));
-        json::list_to_vec(entries.map(ConfigEntryJson::from), layout)
+        let mut entries = Vec::new();
+        for entry in view.state().config_entries(kind) {
+            // `shows` notes an omission, and a kind without entries omits nothing.
+            if view.shows(may_read()) {
+                entries.push(ConfigEntryJson::from(entry));
+            }
+        }
+        json::list_to_vec(entries, layout)
     };
     read.respond_without_consistency(query, list).await
 }

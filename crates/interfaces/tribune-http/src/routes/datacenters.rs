@@ -103,9 +103,10 @@ async fn describe_federation(context: Authorized<ServerContext>, query: Query) -
     let mut status = context.server.federation_status(!query.has_flag("no-wait")).await;
     // Checking a quiet link can take seconds, during which the token may have changed.
     let authority = context.dc.authorizer.renew(&context.authority).await?;
-    let disclosure = match authority.allows(Resource::Operator, "", Access::Read) {
-        true => FederationDisclosure::Full,
-        false => FederationDisclosure::Summary,
+    let disclosure = if authority.allows(Resource::Operator, "", Access::Read) {
+        FederationDisclosure::Full
+    } else {
+        FederationDisclosure::Summary
     };
     let has_acls = context.dc.authorizer.default_policy().is_some();
     let primary = has_acls.then(|| context.primary_datacenter());

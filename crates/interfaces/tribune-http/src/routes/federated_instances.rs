@@ -246,9 +246,10 @@ impl InstanceListing {
             let view = part.state.view(&part.authority).with_secret_reader(None).tracking_omissions(omission);
             let instances = self.selection.instances_of(view, &self.service);
             // Node names and coordinates have a meaning only within one datacenter.
-            let instances = match part.datacenter == self.addresses.own {
-                true => self.selection.sort_nearest_first(view, instances, |it| it.node.value.name.folded()),
-                false => instances.collect(),
+            let instances = if part.datacenter == self.addresses.own {
+                self.selection.sort_nearest_first(view, instances, |it| it.node.value.name.folded())
+            } else {
+                instances.collect()
             };
             let addresses = self.addresses.translation_for(&part.datacenter);
             let all = instances.into_iter().map(|instance| to_entry(instance, part.datacenter.as_str(), addresses));

@@ -12,6 +12,7 @@ use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecord
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
+use crate::read::blocking::PreparedRendering;
 use crate::read::cacheable_query::{CacheableQuery, is_large};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, FederatedScope, remote_read_error, stable_hash};
@@ -150,7 +151,10 @@ impl ServiceLists {
         let is_provisional = self.own.as_ref().is_some_and(|own| own.state.is_provisional());
         let entry = read.cache_entry(&authority, &listing.query.key, is_provisional).await;
         let layout = listing.layout;
-        let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
+        let prepare = move || PreparedRendering {
+            is_large: self.is_large(),
+            render: move |omission: &AtomicBool| self.render(omission, layout),
+        };
         let shared = read.dc.render_version(entry, version, false, &read.options.client, prepare).await?;
         Ok(FederatedResponse { shared, unreachable, age, signal, position: None, sources: Default::default() })
     }

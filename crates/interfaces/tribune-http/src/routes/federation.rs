@@ -74,12 +74,7 @@ async fn add_datacenter(
     // Nobody shares the built-in CA, and the CA of another datacenter goes with its admission.
     let has_builtin_ca = state.acl().hosts().any(|host| host.is_server);
     let lacks_ca = has_builtin_ca && state.acl().admission(&datacenter).is_none();
-    let opens_name = match state.federation().datacenter(&datacenter) {
-        Some(entry) if entry.is_removed => true,
-        Some(entry) if entry.is_member() => !is_running,
-        // The first cluster gets a free name anyway, and a second one must not take it from that.
-        Some(_) | None => !grants_acls,
-    };
+    let opens_name = needs_takeover(&state, &datacenter, is_running, grants_acls);
     drop(state);
 
     if grants_acls || replaces_acls {
@@ -114,6 +109,16 @@ async fn add_datacenter(
     let primary = primary.unwrap_or_default();
     let outcome = AddDatacenterOutcomeBody { takeover_allowed: opens_name, acls_shared: grants_acls, primary };
     Ok(json::to_vec(&outcome, query.layout)?.into())
+}
+
+/// Returns whether adding `datacenter` has to let another cluster take over its name.
+fn needs_takeover(state: &State, datacenter: &DatacenterName, is_running: bool, grants_acls: bool) -> bool {
+    match state.federation().datacenter(datacenter) {
+        Some(entry) if entry.is_removed => true,
+        Some(entry) if entry.is_member() => !is_running,
+        // The first cluster gets a free name anyway, and a second one must not take it from that.
+        Some(_) | None => !grants_acls,
+    }
 }
 
 async fn remove_datacenter(

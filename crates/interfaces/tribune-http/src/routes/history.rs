@@ -151,7 +151,8 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
         Some(KeySelection::Below(prefix)) => Some(prefix.as_str()),
         None => Some(""),
     };
-    if let Some(prefix) = listed.filter(|_| context.dc.config.requires_key_list)
+    if context.dc.config.requires_key_list
+        && let Some(prefix) = listed
         && !caller.allows(Resource::Key, prefix, Access::List)
     {
         // As in /v1/kv, permission to read keys does not imply permission to list them.

@@ -90,10 +90,7 @@ async fn get_raw_value(read: DatacenterRead, key: KvKey) -> Result<Response, Err
 /// Builds a query for the keys under a prefix.
 fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuery {
     let query = CacheableQuery::new(route, prefix, Topic::Prefix(prefix.into()));
-    match read.dc.config.requires_key_list {
-        true => query.needing(Resource::Key, prefix, Access::List),
-        false => query,
-    }
+    if read.dc.config.requires_key_list { query.needing(Resource::Key, prefix, Access::List) } else { query }
 }
 
 /// Responds with the names of the locked keys and their sessions, without reading any values.

@@ -103,9 +103,12 @@ async fn write(
 impl<'a> PermittedMaintenance<'a> {
     /// Looks up and authorizes the target. One that the caller may neither change nor read is treated as missing.
     fn find(state: &'a State, caller: &Authority, parameters: MaintenanceParameters<'_>) -> Result<Self, Error> {
-        let refuse_unseen = || match caller.allows(Resource::Node, parameters.node, Access::Read) {
-            true => Error::from(not_found(parameters)),
-            false => caller.denial(Resource::Node, parameters.node, Access::Write).into(),
+        let refuse_unseen = || {
+            if caller.allows(Resource::Node, parameters.node, Access::Read) {
+                Error::from(not_found(parameters))
+            } else {
+                caller.denial(Resource::Node, parameters.node, Access::Write).into()
+            }
         };
         let node = state.view(&Authority::Unrestricted).node(parameters.node).ok_or_else(refuse_unseen)?;
         let instance = parameters.service_id.map(|id| node.instance(id).ok_or_else(refuse_unseen)).transpose()?;
@@ -115,9 +118,10 @@ impl<'a> PermittedMaintenance<'a> {
         let target = Self { node, request };
         let Err(denied) = state.permit(caller, &target.marker_command()) else { return Ok(target) };
         let seen = state.view(caller).node(parameters.node);
-        match seen.is_some_and(|node| parameters.service_id.is_none_or(|id| node.instance(id).is_some())) {
-            true => Err(denied.into()),
-            false => Err(refuse_unseen()),
+        if seen.is_some_and(|node| parameters.service_id.is_none_or(|id| node.instance(id).is_some())) {
+            Err(denied.into())
+        } else {
+            Err(refuse_unseen())
         }
     }
 
@@ -136,9 +140,10 @@ impl<'a> PermittedMaintenance<'a> {
 
     /// Returns the command that changes the mode of a target without an agent.
     fn direct_command(&self) -> Command {
-        self.command(match self.request.enable {
-            true => CatalogOp::Set(Box::new(self.request.to_plain_check())),
-            false => CatalogOp::Delete(self.request.spec.id.clone()),
+        self.command(if self.request.enable {
+            CatalogOp::Set(Box::new(self.request.to_plain_check()))
+        } else {
+            CatalogOp::Delete(self.request.spec.id.clone())
         })
     }
 

@@ -16,7 +16,7 @@ use tribune_core::{Authority, DatacenterName, ServiceName, State, Topic};
 
 use crate::error::Error;
 use crate::extract::{Guarded, PathTail};
-use crate::read::blocking::EFFECTIVE_CONSISTENCY;
+use crate::read::blocking::{EFFECTIVE_CONSISTENCY, PreparedRendering};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, stable_hash};
@@ -107,8 +107,8 @@ async fn describe_peers(
         let mut bodies = peers.iter().map(|peer| peer.to_body(view));
         if is_list { json::list_to_vec(bodies, layout) } else { json::found_to_vec(bodies.next(), layout) }
     };
-    let shared =
-        read.dc.render_version(entry, version, false, &read.options.client, move || (is_large, render)).await?;
+    let prepare = move || PreparedRendering { is_large, render };
+    let shared = read.dc.render_version(entry, version, false, &read.options.client, prepare).await?;
     let entry = Arc::clone(&shared.entry);
     let output =
         FederatedResponse { shared, unreachable, age: None, signal: 0, position: None, sources: Default::default() };
@@ -142,10 +142,12 @@ impl PeerObservation {
         let exported = view.services().map(|service| service.name()).filter(|service| {
             !self.is_restricted || exports.is_some_and(|exports| exports.allows(&self.name, service.as_str()))
         });
-        let state = match self.cluster {
-            _ if self.is_reachable => "ACTIVE",
-            Some(_) => "FAILING",
-            None => "PENDING",
+        let state = if self.is_reachable {
+            "ACTIVE"
+        } else if self.cluster.is_some() {
+            "FAILING"
+        } else {
+            "PENDING"
         };
         let index = view.state().index_of(&Topic::Federation).0;
         PeeringBody {

@@ -107,7 +107,7 @@ async fn put_query(
     let query = Box::new(query);
     query.validate().map_err(|refusal| ApiError::from(CommandRefusal::Query(refusal)))?;
     let command = Command::PutQuery { query: query.clone(), is_new };
-    let session = SessionId::new(&query.session).ok().filter(|_| query.is_unnamed());
+    let session = if query.is_unnamed() { SessionId::new(&query.session).ok() } else { None };
     let Some(session) = session else { return context.apply(command).await };
 
     // A caller without the permission must not delay others.

@@ -57,9 +57,10 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
 
     let render = move |view: View<'_>, layout| {
         let summaries = view.services().map(|service| summarize_service(view, &service, dc.replica.history()));
-        match is_brief {
-            true => json::list_to_vec(summaries.collect::<Vec<_>>().iter().map(BriefService::from), layout),
-            false => json::list_to_vec(summaries, layout),
+        if is_brief {
+            json::list_to_vec(summaries.collect::<Vec<_>>().iter().map(BriefService::from), layout)
+        } else {
+            json::list_to_vec(summaries, layout)
         }
     };
     let mut response = read.respond(query, render).await?;

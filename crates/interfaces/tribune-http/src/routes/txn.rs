@@ -81,9 +81,9 @@ async fn find_denials(
         return Ok(denials);
     }
 
-    let current = match read.filter(|_| transaction.is_read_only()) {
-        Some(read) => read.read_state().await?,
-        None => context.dc.replica.confirmed_state().await?,
+    let current = match read {
+        Some(read) if transaction.is_read_only() => read.read_state().await?,
+        _ => context.dc.replica.confirmed_state().await?,
     };
     Ok(if Arc::ptr_eq(&state, &current) {
         denials

@@ -501,9 +501,10 @@ fn parse_rules(text: &str) -> Vec<Rule> {
         let (kind, name) = subject.split_once(':').unwrap();
         let level = if level == "w" { AccessLevel::Write } else { AccessLevel::Read };
         let resource = Resource::parse(kind.trim_end_matches("_prefix")).unwrap();
-        match kind.ends_with("_prefix") || !resource.has_names() {
-            true => Rule::prefix(resource, name, level),
-            false => Rule::exact(resource, name, level),
+        if kind.ends_with("_prefix") || !resource.has_names() {
+            Rule::prefix(resource, name, level)
+        } else {
+            Rule::exact(resource, name, level)
         }
     };
     text.split(", ").filter(|rule| !rule.is_empty()).map(parse).collect()

@@ -208,7 +208,9 @@ async fn key_is_authorized_after_path_normalization() {
             assert!(!response.text().contains("hidden"), "{method} {path}: {}", response.text());
             // A redirect has no effect, and its target is authorized separately.
             let moved = response.headers.get("location").map(|to| to.to_str().unwrap().to_owned());
-            if let Some(to) = moved.filter(|_| response.status == 301) {
+            if response.status == 301
+                && let Some(to) = moved
+            {
                 assert_eq!(writer.request(method, to.strip_prefix("/v1/").unwrap(), "taken").await.status, 403, "{to}");
             }
         }

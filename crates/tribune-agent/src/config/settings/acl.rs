@@ -122,6 +122,8 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     for kind in AgentTokenPurpose::ALL {
         tokens.set(kind, read_token(config, kind.key(), kind.description()));
     }
+    // A key is known only if it is read, so these are read even without ACLs.
+    let login = resolve_login(config);
 
     AclSettings {
         enabled,
@@ -132,7 +134,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
         persists_tokens,
         replicates_tokens,
         initial_management,
-        login: resolve_login(config).filter(|_| enabled),
+        login: if enabled { login } else { None },
         kubernetes: resolve_kubernetes(config, &tokens),
         tokens,
     }
@@ -154,7 +156,7 @@ fn resolve_login(config: &mut Config) -> Option<LoginSettings> {
     let bearer_token_file = config.get("acl.login.bearer_token_file", POD_TOKEN_FILE.to_owned(), description).into();
     let description = "https:// address of the servers, for an agent that needs the token to get its certificate";
     let address = config.get("acl.login.address", None::<String>, description).and_then(|text| {
-        let address = text.parse().ok().filter(|_| text.starts_with("https://"));
+        let address = if text.starts_with("https://") { text.parse().ok() } else { None };
         if address.is_none() {
             config.refuse("acl.login.address", "must be an address such as https://tribune.example.com:8501");
         }

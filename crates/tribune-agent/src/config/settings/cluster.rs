@@ -150,6 +150,21 @@ fn resolve_role(config: &mut Config) -> NodeRole {
         return NodeRole::Client;
     }
 
+    let bootstrap = resolve_bootstrap_mode(config, alone, expected);
+    if !replica {
+        return NodeRole::Server { bootstrap, votes: true };
+    }
+    if bootstrap == BootstrapMode::Single {
+        let key = if config.is_written("read_replica") { "read_replica" } else { "non_voting_server" };
+        config.warn(key, "has no effect on a server that bootstraps a datacenter alone: there would be no voter");
+        return NodeRole::Server { bootstrap, votes: true };
+    }
+    // The expected count refers to the other, voting servers.
+    NodeRole::Server { bootstrap: BootstrapMode::JoinExisting, votes: false }
+}
+
+/// Combines a server's `bootstrap` (`alone`) and `bootstrap_expect` (`expected`).
+fn resolve_bootstrap_mode(config: &mut Config, alone: bool, expected: usize) -> BootstrapMode {
     if alone && expected > 1 {
         config.refuse("bootstrap_expect", "and bootstrap are mutually exclusive: keep only bootstrap_expect");
     }
@@ -162,21 +177,13 @@ fn resolve_role(config: &mut Config) -> NodeRole {
         config.refuse("bootstrap_expect", "and -dev are mutually exclusive: -dev runs a single-server datacenter");
     }
 
-    let bootstrap = match expected {
-        _ if config.is_dev || alone => BootstrapMode::Single,
+    if config.is_dev || alone {
+        return BootstrapMode::Single;
+    }
+    match expected {
         0 => BootstrapMode::JoinExisting,
         1 => BootstrapMode::Single,
         several => BootstrapMode::Expect(several),
-    };
-    match bootstrap {
-        _ if !replica => NodeRole::Server { bootstrap, votes: true },
-        BootstrapMode::Single => {
-            let key = if config.is_written("read_replica") { "read_replica" } else { "non_voting_server" };
-            config.warn(key, "has no effect on a server that bootstraps a datacenter alone: there would be no voter");
-            NodeRole::Server { bootstrap, votes: true }
-        }
-        // The expected count refers to the other, voting servers.
-        _ => NodeRole::Server { bootstrap: BootstrapMode::JoinExisting, votes: false },
     }
 }
 

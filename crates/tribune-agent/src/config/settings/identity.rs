@@ -57,6 +57,13 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
         config.refuse("node_id", &format!("must be a UUID such as 6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f, not {id:?}"));
     }
 
+    let meta = resolve_node_meta(config);
+    let region = read_locality_part(config, "locality.region", "region of this node, shown in the catalog");
+    let zone = read_locality_part(config, "locality.zone", "availability zone of this node");
+    IdentitySettings { name, id, meta, locality: Locality::from_parts(&region, &zone), host_name }
+}
+
+fn resolve_node_meta(config: &mut Config) -> TextMap {
     let meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
     if meta.len() > META_PAIRS_MAX {
         config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
@@ -73,10 +80,7 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
             config.refuse("node_meta", &reason);
         }
     }
-
-    let region = read_locality_part(config, "locality.region", "region of this node, shown in the catalog");
-    let zone = read_locality_part(config, "locality.zone", "availability zone of this node");
-    IdentitySettings { name, id, meta, locality: Locality::from_parts(&region, &zone), host_name }
+    meta
 }
 
 fn read_locality_part(config: &mut Config, key: &'static str, description: &'static str) -> String {

@@ -38,10 +38,10 @@ pub(super) fn resolve_invitation(config: &mut Config) -> Option<InvitationCode> 
 
 /// Checks an invitation against the settings of an agent that already has a CA, and so does not enroll as a host.
 pub(super) fn check_invitation(config: &mut Config, settings: &Settings) {
-    if config.has_enrolled {
+    if config.has_enrolled || settings.tls.files.is_none() {
         return;
     }
-    let Some(code) = settings.invitation.as_ref().filter(|_| settings.tls.files.is_some()) else { return };
+    let Some(code) = &settings.invitation else { return };
     let key = if config.is_written(FILE_KEY) { FILE_KEY } else { KEY };
     let InvitedRole::Datacenter { name, .. } = &code.role else {
         return config.warn(key, "has no effect, because ca_file is set: remove one of them");

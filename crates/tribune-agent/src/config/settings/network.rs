@@ -85,7 +85,7 @@ pub struct NetworkSettings {
 }
 
 pub(super) fn resolve_network(config: &mut Config, is_server: bool) -> NetworkSettings {
-    let data_dir = config.peek::<String>("data_dir").filter(|_| !config.is_dev).map(PathBuf::from);
+    let data_dir = if config.is_dev { None } else { config.peek::<String>("data_dir").map(PathBuf::from) };
     let kept = crate::data_dir::locate(data_dir, None).0.as_deref().and_then(KeptAddress::read);
     let host = HostAddresses::read();
     NetworkResolver { host, kept, is_server, is_detected: false, awaited: None, optional: None, config }.resolve()
@@ -335,11 +335,14 @@ impl NetworkResolver<'_> {
     /// Parses an advertise address, which must not be a wildcard and must have the IP version in its key's name.
     fn parse_advertised(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         let address = self.parse_address(key, text)?;
-        let expected = match address {
-            _ if address.is_unspecified() => "an address that other nodes can reach",
-            IpAddr::V6(_) if key.ends_with("_ipv4") => "an IPv4 address",
-            IpAddr::V4(_) if key.ends_with("_ipv6") => "an IPv6 address",
-            _ => return Some(address),
+        let expected = if address.is_unspecified() {
+            "an address that other nodes can reach"
+        } else if address.is_ipv6() && key.ends_with("_ipv4") {
+            "an IPv4 address"
+        } else if address.is_ipv4() && key.ends_with("_ipv6") {
+            "an IPv6 address"
+        } else {
+            return Some(address);
         };
         self.config.refuse(key, &format!("must be {expected}, not {address}"));
         Some(address)

@@ -23,7 +23,10 @@ struct ExpectedRejection {
 
 /// Records a diagnostic if peers would reject the certificate. Returns its text if the rejection is certain.
 pub(super) fn check_own_certificate(config: &mut Config, settings: &Settings) -> Option<String> {
-    let files = settings.tls.files.as_ref().filter(|_| !config.text_only)?;
+    if config.text_only {
+        return None;
+    }
+    let files = settings.tls.files.as_ref()?;
     let file = files.cert_file.as_ref()?.display();
     let key = KEYS.into_iter().find(|key| config.peek::<String>(key).is_some_and(|path| !path.is_empty()))?;
     // Unusable files have been reported already.
@@ -65,7 +68,11 @@ fn check_server(tls: &TlsCredentials, settings: &Settings) -> Option<ExpectedRej
         return Some(ExpectedRejection { peers: "the other nodes", error, is_certain: true });
     }
 
-    let error = check(ClientAuth::Server(None)).filter(|_| settings.network.wan.is_some())?;
+    let error = match check(ClientAuth::Server(None)) {
+        // Other datacenters reach only a server with a WAN port.
+        Some(error) if settings.network.wan.is_some() => error,
+        _ => return None,
+    };
     let is_federated = !settings.cluster.wan.retry_join.is_empty()
         || !settings.takeover.datacenters.is_empty()
         || settings.primary_datacenter != *datacenter

@@ -17,6 +17,8 @@ const DNS: &str = "takeover.dns";
 const DATA_DIR: &str = "takeover.data_dir";
 const DATACENTER: &str = "takeover.datacenter";
 
+const IS_OWN_ADDRESS: &str = "is this agent's own address: move Consul's agent to another port";
+
 /// The settings of a migration from Consul.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TakeoverSettings {
@@ -103,33 +105,18 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
         return None;
     }
 
-    let is_own = |listeners: &[SocketAddr], target: &SocketAddr| {
-        listeners
-            .iter()
-            .any(|own| own.port() == target.port() && (own.ip() == target.ip() || own.ip().is_unspecified()))
-    };
-
-    let own_port = "is this agent's own address: move Consul's agent to another port";
     match parse_url(&url) {
         Ok(url) => {
             let target = url.authority().and_then(|it| it.as_str().replace("localhost", "127.0.0.1").parse().ok());
             if target.is_some_and(|target| is_own(&network.http, &target) || is_own(&network.https, &target)) {
-                config.refuse(HTTP, own_port);
+                config.refuse(HTTP, IS_OWN_ADDRESS);
             }
             api.urls.push(url);
         }
         Err(reason) => config.refuse(HTTP, &reason),
     }
 
-    let dns = dns.parse().ok();
-    match dns {
-        Some(target) if is_own(&network.dns, &target) => config.refuse(DNS, own_port),
-        None if !(network.dns.is_empty() && network.dns_tls.is_empty() && network.dns_https.is_empty()) => {
-            config.refuse(DNS, "must be the address of Consul's DNS server, such as \"127.0.0.1:18600\"");
-        }
-        _ => {}
-    }
-
+    let dns = resolve_consul_dns(config, &dns, network);
     if data_dir.is_empty() {
         config.refuse(DATA_DIR, "must be set to the data directory of the Consul agent on this host");
     }
@@ -137,6 +124,24 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
         config.refuse(HTTP, "cannot be combined with ports.nacos: enable Nacos after the migration from Consul");
     }
     Some(ConsulAgentSettings { api, dns, data_dir: data_dir.into() })
+}
+
+/// Parses `takeover.dns`, which is required if this agent serves DNS.
+fn resolve_consul_dns(config: &mut Config, text: &str, network: &NetworkSettings) -> Option<SocketAddr> {
+    let dns: Option<SocketAddr> = text.parse().ok();
+    match dns {
+        Some(target) if is_own(&network.dns, &target) => config.refuse(DNS, IS_OWN_ADDRESS),
+        None if !(network.dns.is_empty() && network.dns_tls.is_empty() && network.dns_https.is_empty()) => {
+            config.refuse(DNS, "must be the address of Consul's DNS server, such as \"127.0.0.1:18600\"");
+        }
+        _ => {}
+    }
+    dns
+}
+
+/// Returns whether one of this agent's `listeners` would receive the traffic for `target`.
+fn is_own(listeners: &[SocketAddr], target: &SocketAddr) -> bool {
+    listeners.iter().any(|own| own.port() == target.port() && (own.ip() == target.ip() || own.ip().is_unspecified()))
 }
 
 fn read_datacenter(node: &ConfigNode) -> Result<ConsulApiSettings, String> {

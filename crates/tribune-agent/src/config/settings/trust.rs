@@ -137,39 +137,75 @@ mod tests {
         https_awaits_certificate: bool,
     }
 
+    /// What a combination of `KEYS` states, derived independently of the resolver.
+    struct TrustKeys {
+        is_server: bool,
+        has_ca: bool,
+        has_cert_file: bool,
+        has_https_certificate: bool,
+        has_credentials: bool,
+        incoming: Option<bool>,
+        outgoing: Option<bool>,
+        verifies_names: bool,
+        offers_certificates: bool,
+        awaits_certificate: bool,
+        has_ca_key: bool,
+        is_enrolled: bool,
+    }
+
+    impl TrustKeys {
+        fn parse(text: &str) -> Self {
+            let has = |line: &str| text.lines().any(|own| own.starts_with(line));
+            let switch = |key: &str| has(key).then(|| has(&format!("{key} = true")));
+            let is_server = has("server");
+            let has_ca = has("ca_file");
+            let has_cert_file = has("cert_file");
+            let requests = !is_server && has("auto_encrypt { tls");
+            let has_builtin_ca = has("auto_encrypt { builtin_ca");
+            let has_ca_key = has_builtin_ca && !requests;
+            let awaits_certificate = requests && !has_cert_file;
+            Self {
+                is_server,
+                has_ca,
+                has_cert_file,
+                has_https_certificate: has("tls { https"),
+                has_credentials: has_ca && (has_cert_file || has_ca_key),
+                incoming: switch("verify_incoming"),
+                outgoing: switch("verify_outgoing"),
+                verifies_names: switch("verify_server_hostname") == Some(true),
+                offers_certificates: is_server && has("auto_encrypt { allow_tls"),
+                awaits_certificate,
+                has_ca_key,
+                is_enrolled: has_ca_key || (has_builtin_ca && awaits_certificate),
+            }
+        }
+
+        fn must_be_refused(&self) -> bool {
+            let needs_ca = self.outgoing == Some(true) || self.verifies_names || self.awaits_certificate;
+            let lacks_ca = needs_ca && !self.has_ca;
+            let lacks_credentials = self.incoming == Some(true) && !self.awaits_certificate && !self.has_credentials;
+            let misuses_builtin_ca = self.has_ca_key && (!self.is_server || !self.has_ca || self.has_cert_file);
+            let cannot_issue = self.offers_certificates && !self.has_credentials;
+            lacks_ca || lacks_credentials || misuses_builtin_ca || cannot_issue
+        }
+    }
+
     /// Returns the behavior that the keys ask for, or `None` if they must be refused.
     fn expected(text: &str) -> Option<Behavior> {
-        let has = |line: &str| text.lines().any(|own| own.starts_with(line));
-        let switch = |key: &str| has(key).then(|| has(&format!("{key} = true")));
-        let is_server = has("server");
-        let has_ca = has("ca_file");
-        let incoming = switch("verify_incoming");
-        let outgoing = switch("verify_outgoing");
-        let verifies_names = switch("verify_server_hostname") == Some(true);
-        let requests = !is_server && has("auto_encrypt { tls");
-        let has_builtin_ca = has("auto_encrypt { builtin_ca");
-        let has_ca_key = has_builtin_ca && !requests;
-        let has_credentials = has_ca && (has("cert_file") || has_ca_key);
-        let awaits_certificate = requests && !has("cert_file");
-        let is_enrolled = has_ca_key || (has_builtin_ca && awaits_certificate);
-
-        let lacks_ca = !has_ca && (outgoing == Some(true) || verifies_names || awaits_certificate);
-        let lacks_credentials = incoming == Some(true) && !awaits_certificate && !has_credentials;
-        let misuses_builtin_ca = has_ca_key && (!is_server || !has_ca || has("cert_file"));
-        let cannot_issue = is_server && has("auto_encrypt { allow_tls") && !has_credentials;
-        if lacks_ca || lacks_credentials || misuses_builtin_ca || cannot_issue {
+        let keys = TrustKeys::parse(text);
+        if keys.must_be_refused() {
             return None;
         }
         Some(Behavior {
-            uses_tls: has_ca,
-            requires_certificate: !awaits_certificate && incoming.unwrap_or(has_credentials),
-            is_tls_optional: has_ca && incoming == Some(false) && outgoing == Some(false),
-            accepts_host_names: has_ca && !verifies_names && !is_enrolled,
-            issues_certificates: has_ca_key || (is_server && has_credentials && has("auto_encrypt { allow_tls")),
-            is_enrolled,
-            has_ca_key,
-            awaits_certificate,
-            https_awaits_certificate: awaits_certificate && !has("tls { https"),
+            uses_tls: keys.has_ca,
+            requires_certificate: !keys.awaits_certificate && keys.incoming.unwrap_or(keys.has_credentials),
+            is_tls_optional: keys.has_ca && keys.incoming == Some(false) && keys.outgoing == Some(false),
+            accepts_host_names: keys.has_ca && !keys.verifies_names && !keys.is_enrolled,
+            issues_certificates: keys.has_ca_key || (keys.offers_certificates && keys.has_credentials),
+            is_enrolled: keys.is_enrolled,
+            has_ca_key: keys.has_ca_key,
+            awaits_certificate: keys.awaits_certificate,
+            https_awaits_certificate: keys.awaits_certificate && !keys.has_https_certificate,
         })
     }
 

@@ -26,7 +26,7 @@ struct ScriptedRemote {
 
 impl Resolver for ScriptedRemote {
     fn cached(&self, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
-        self.resolve(lookup, caller).now_or_never()?.ok().filter(|_| self.is_cached)
+        if self.is_cached { self.resolve(lookup, caller).now_or_never()?.ok() } else { None }
     }
 
     fn resolve<'a>(
@@ -327,7 +327,8 @@ async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
         assert_eq!(resolve(&agent, "web.service.consul").await.0, SERVFAIL);
         let parts = vec![part("fra", &["10.2.0.1"])];
         *remote.records.lock() = Some(FederatedRecords { parts, ..FederatedRecords::default() });
-        assert_eq!(resolve(&agent, "web.service.consul").await, (0, vec!["10.2.0.1".to_owned()], !cached));
+        let timing = if cached { AnswerTiming::Immediate } else { AnswerTiming::Deferred };
+        assert_eq!(resolve(&agent, "web.service.consul").await, (0, vec!["10.2.0.1".to_owned()], timing));
     }
 }
 

@@ -60,7 +60,9 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         return Err(ApiError::server_error(text).into());
     }
 
-    if let Some(done) = done.filter(|_| reset.is_none()) {
+    if reset.is_none()
+        && let Some(done) = done
+    {
         return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
     }
 

@@ -64,7 +64,10 @@ pub(super) async fn respond_with_primary_secrets(
 /// Returns the secrets in the primary's response by accessor, or `None` if it fails or rejects the call.
 async fn fetch_secrets(read: &DatacenterRead, call: ForwardedCall) -> Option<HashMap<String, Value>> {
     let Err(Error::Forwarded(response)) = read.context.forward_read_unless_primary(call).await else { return None };
-    let mut body: Value = serde_json::from_slice(response.body()).ok().filter(|_| response.status().is_success())?;
+    if !response.status().is_success() {
+        return None;
+    }
+    let mut body: Value = serde_json::from_slice(response.body()).ok()?;
     let secret_of =
         |token: &Value| Some((token[ACCESSOR_FIELD].as_str()?.to_owned(), token.get(SECRET_FIELD)?.clone()));
     Some(tokens_in(&mut body).iter().filter_map(secret_of).collect())

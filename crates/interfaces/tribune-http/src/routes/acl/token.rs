@@ -158,7 +158,7 @@ async fn respond_with_token(
     let down_policy = read.dc.config.acl_down_policy.clone();
     let node = read.dc.config.acl_resolved_by.clone();
     let secrets = ShownSecrets::for_caller(read, &mut query);
-    let presented = read.context.authority.secret().filter(|_| call.is_none()).cloned();
+    let presented = if call.is_none() { read.context.authority.secret().cloned() } else { None };
     let render = move |view: View<'_>, layout| {
         let acl = view.state().acl();
         let Some(token) = find_token(acl, &accessor, now) else { return Ok(Vec::new()) };
@@ -176,9 +176,15 @@ async fn respond_with_token(
     };
 
     let missing = ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}"));
-    match call.filter(|_| secrets.of_shared_tokens && needs_primary_secrets(read)) {
-        Some(call) => Ok(refuse_if_empty(respond_with_primary_secrets(read, query, render, call).await?, missing)),
-        None => respond_if_found(read, query, render, missing).await,
+    match call {
+        Some(call) if secrets.of_shared_tokens && needs_primary_secrets(read) => {
+            Ok(refuse_if_empty(respond_with_primary_secrets(read, query, render, call).await?, missing))
+        }
+        unused => {
+            // A blocking query must not hold the request while it waits.
+            drop(unused);
+            respond_if_found(read, query, render, missing).await
+        }
     }
 }
 

@@ -116,9 +116,10 @@ fn severity(status: &str) -> u8 {
 fn health_response(as_text: bool, code: StatusCode, reason: &str, body: Vec<u8>) -> Response {
     let header = HeaderValue::from_str(reason).unwrap_or(HeaderValue::from_static("not found"));
     let headers = [(REASON, header)];
-    match as_text {
-        true => (code, headers, reason.to_owned()).into_response(),
-        false => (code, headers, JsonBody::from(body)).into_response(),
+    if as_text {
+        (code, headers, reason.to_owned()).into_response()
+    } else {
+        (code, headers, JsonBody::from(body)).into_response()
     }
 }
 

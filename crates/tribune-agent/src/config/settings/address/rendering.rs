@@ -64,9 +64,14 @@ impl TemplateRenderer<'_> {
     fn render_block(&mut self, block: &TemplateBlock, dot: &TemplateValue) -> Result<(), String> {
         let known = self.variables.len();
         let value = self.evaluate(&block.subject, dot)?;
+        if !value.is_true() {
+            self.render(&block.otherwise, dot)?;
+            self.variables.truncate(known);
+            return Ok(());
+        }
+
         let names = &block.subject.variables;
         match (block.kind, &value) {
-            _ if !value.is_true() => self.render(&block.otherwise, dot)?,
             (TemplateBlockKind::Range, TemplateValue::Addresses(addresses)) => {
                 for (at, address) in addresses.iter().enumerate() {
                     let item = TemplateValue::Address(address.clone());

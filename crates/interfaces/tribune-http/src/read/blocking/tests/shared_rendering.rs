@@ -215,7 +215,8 @@ async fn callers_that_read_everything_share_a_rendering_of_remote_records() {
     for (number, authority) in put_tokens(&dc, rule_sets.map(rules).to_vec()).await.into_iter().enumerate() {
         let is_shared = crate::read::shared_rendering::reads_whole_catalog(&authority);
         let key = ResponseKey { authority, query: "remote".to_owned(), is_provisional: false };
-        let prepare = || (false, move |_: &AtomicBool| Ok(number.to_string().into_bytes()));
+        let prepare =
+            || PreparedRendering { is_large: false, render: move |_: &AtomicBool| Ok(number.to_string().into_bytes()) };
         let entry = dc.response_cache.entry(key).await;
         let rendering = dc.render_version(entry, 7, is_shared, &RenderingClient::any(), prepare).await.unwrap();
         assert!(!rendering.is_cache_hit, "a hit would reveal the request of another caller");
