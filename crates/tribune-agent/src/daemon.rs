@@ -192,11 +192,10 @@ impl Daemon {
         Box::pin(async move {
             self.node.frontend.readiness.begin_shutdown();
             self.supervisor.stop_joining().await;
-            let left = match leaves {
-                true => {
-                    self.leave_datacenter().await.inspect_err(|reason| warn!(%reason, "failed to leave the datacenter"))
-                }
-                false => Err("it was already stopping".to_owned()),
+            let left = if leaves {
+                self.leave_datacenter().await.inspect_err(|reason| warn!(%reason, "failed to leave the datacenter"))
+            } else {
+                Err("it was already stopping".to_owned())
             };
             let has_left = left.is_ok();
             if let RunningRole::Server(server, _) = &self.node.role {
@@ -210,9 +209,10 @@ impl Daemon {
             self.shared.shutdown.streams_ended.cancel();
             self.shared.events.received_events.close();
             self.node.frontend.drain.run().await;
-            match has_left {
-                true => self.tasks.local_agent.stop_after_leave().await,
-                false => self.tasks.local_agent.stop().await,
+            if has_left {
+                self.tasks.local_agent.stop_after_leave().await;
+            } else {
+                self.tasks.local_agent.stop().await;
             }
 
             // The leader's tasks and the ports between nodes stop only now, together with the replica.

@@ -67,9 +67,10 @@ pub(crate) async fn start_lan_pool(
 
 /// Returns the cluster ID stored in a server's data directory.
 fn stored_cluster_id(context: &StartContext<'_>) -> anyhow::Result<Option<String>> {
-    let Some(data_dir) = context.data_dir.filter(|_| context.settings.cluster.is_server()) else {
+    if !context.settings.cluster.is_server() {
         return Ok(None);
-    };
+    }
+    let Some(data_dir) = context.data_dir else { return Ok(None) };
     Ok(tribune_raft::read_cluster_id(&data_dir.create_subdir(data_dir::RAFT_DIR)?))
 }
 

@@ -160,14 +160,18 @@ impl LogHandle {
     fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         let target = metadata.target();
-        let worst_wanted = match target {
-            _ if target.starts_with("tribune") => Level::TRACE,
-            _ if metadata.is_span() => return false,
-            // It reports each call that arrives during a shutdown. The caller gets the same error.
-            "openraft::raft::raft_inner" => return false,
-            _ if ["openraft", "hickory_proto", "h2::"].iter().any(|name| target.starts_with(name)) => Level::ERROR,
-            _ => Level::WARN,
-        };
+        if target.starts_with("tribune") {
+            return level <= self.level_max();
+        }
+        if metadata.is_span() {
+            return false;
+        }
+        // It reports each call that arrives during a shutdown. The caller gets the same error.
+        if target == "openraft::raft::raft_inner" {
+            return false;
+        }
+        let is_noisy = ["openraft", "hickory_proto", "h2::"].iter().any(|name| target.starts_with(name));
+        let worst_wanted = if is_noisy { Level::ERROR } else { Level::WARN };
         level <= worst_wanted && level <= self.level_max()
     }
 

@@ -25,7 +25,10 @@ pub fn probe_operator_socket(path: &Path) -> io::Result<()> {
 /// Admits root and the agent's user, but not the agent or its children: others decide what a check or a watch does.
 pub(crate) fn is_operator(peer: &UCred) -> bool {
     let is_privileged = peer.uid() == 0 || peer.uid() == Uid::effective().as_raw();
-    let Some(pid) = peer.pid().filter(|_| is_privileged) else { return false };
+    if !is_privileged {
+        return false;
+    }
+    let Some(pid) = peer.pid() else { return false };
     // A process whose ancestors are unknown may be one of the children.
     matches!(is_or_descends_from(pid.cast_unsigned(), process::id()), Ok(false))
 }

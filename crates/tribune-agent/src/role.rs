@@ -38,8 +38,9 @@ impl RunningRole {
             return Ok(Self::Client(client::create_uplink(context, lan, security)));
         }
         let server = ServerAgent::start(context, lan, security).await?;
-        let Some(tls) = security.wan_tls().filter(|_| context.advertised.wan.is_some()) else {
-            return Ok(Self::Server(server, None));
+        let tls = match security.wan_tls() {
+            Some(tls) if context.advertised.wan.is_some() => tls,
+            _ => return Ok(Self::Server(server, None)),
         };
         match Federation::new(context, lan, &server, security, tls).await {
             Ok(federation) => Ok(Self::Server(server, Some(Box::new(federation)))),

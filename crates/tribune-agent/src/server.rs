@@ -393,6 +393,6 @@ fn create_authorizer(settings: &Settings, replica: &Replica) -> Arc<dyn Authoriz
     }
     let scope = AccessScope { datacenter: settings.datacenter.clone(), default: settings.acl.default_policy };
     let makes_first_token = settings.primary_datacenter == settings.datacenter;
-    let first_token = settings.acl.initial_management.clone().filter(|_| makes_first_token);
+    let first_token = if makes_first_token { settings.acl.initial_management.clone() } else { None };
     Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope).expect_first_token(first_token))
 }

@@ -40,7 +40,10 @@ const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
 pub fn awaited_enrollment(sources: &ConfigSources) -> Option<(HostSetup, InvitationCode)> {
     // Other keys may be invalid until the enrollment has added its own. Errors are reported by the next read.
     let (settings, _) = Settings::read_keys_only(sources).ok()?;
-    let code = settings.invitation.filter(|_| settings.tls.files.is_none() && !settings.is_dev)?;
+    if settings.tls.files.is_some() || settings.is_dev {
+        return None;
+    }
+    let code = settings.invitation?;
     let data_dir = settings.data_dir.filter(|dir| !dir.as_os_str().is_empty())?;
     let setup = HostSetup {
         sources: sources.clone(),

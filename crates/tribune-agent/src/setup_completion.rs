@@ -202,9 +202,10 @@ impl SetupCompletion {
         };
 
         propose(replica, AclChange::Host(host)).await?;
-        match is_local {
-            true => put_objects(replica, vec![AclObject::Token(management)]).await?,
-            false => propose(replica, AclChange::Bootstrap { token: management, reset: None }).await?,
+        if is_local {
+            put_objects(replica, vec![AclObject::Token(management)]).await?;
+        } else {
+            propose(replica, AclChange::Bootstrap { token: management, reset: None }).await?;
         }
         info!("created the management token and this server's token");
         Ok(())

@@ -117,7 +117,7 @@ impl TakeoverParts {
         })));
         if let RunningRole::Server(server, _) = parts.role {
             let pool = parts.lan_pool.clone();
-            let ca_store = server.agent_ca.clone().filter(|_| parts.security.builtin_ca.is_none());
+            let ca_store = if parts.security.builtin_ca.is_none() { server.agent_ca.clone() } else { None };
             let tokens = parts.tokens.clone();
             let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
             let role = parts.role.clone();
@@ -127,7 +127,7 @@ impl TakeoverParts {
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
-                acl_source: takeover.datacenters.clone().filter(|_| can_replicate),
+                acl_source: if can_replicate { takeover.datacenters.clone() } else { None },
                 replication_token: Box::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned()),
                 agent_secret: Box::new(move || host.agent_secret()),
                 authorizer: parts.role.authorizer(),
@@ -252,7 +252,8 @@ impl TakeoverHost for AgentTakeoverHost {
 
     fn route_dns(&self, registry: Option<ActiveRegistry>) {
         let Some(registry) = registry else { return self.dns_config.suspend() };
-        self.dns_config.set_proxy_target(self.consul.dns.filter(|_| registry == ActiveRegistry::Consul));
+        let target = if registry == ActiveRegistry::Consul { self.consul.dns } else { None };
+        self.dns_config.set_proxy_target(target);
     }
 
     fn forget_events(&self) {

@@ -63,11 +63,20 @@ pub struct TelemetrySettings {
     /// How long an idle metric is still exported to Prometheus. `None` disables the Prometheus format.
     pub prometheus_retention: Option<Duration>,
     /// Name prefixes, and whether matching metrics are included.
-    pub filter: Vec<(String, bool)>,
+    pub filter: Vec<MetricPrefixRule>,
     /// Whether to include metrics that match no prefix.
     pub filter_default: bool,
     /// The sinks that receive each interval.
     pub sinks: Vec<MetricsSink>,
+}
+
+/// A rule of `telemetry.prefix_filter`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MetricPrefixRule {
+    /// The start of the metric names to which the rule applies.
+    pub prefix: String,
+    /// Whether these metrics are exported.
+    pub is_included: bool,
 }
 
 impl Default for TelemetrySettings {

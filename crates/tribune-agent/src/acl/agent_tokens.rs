@@ -125,7 +125,7 @@ impl AgentTokenStore {
 
     /// Opens the store according to the node's settings. The token of its `host` is used like that of a login.
     pub(crate) fn with_settings(settings: &Settings, host: Option<TokenSecret>) -> anyhow::Result<Self> {
-        let data_dir = settings.data_dir.as_deref().filter(|_| settings.acl.persists_tokens);
+        let data_dir = if settings.acl.persists_tokens { settings.data_dir.as_deref() } else { None };
         let mut store = Self::open(settings.acl.tokens.clone(), data_dir)?;
         store.sources.get_mut().logs_in = settings.acl.login.is_some();
         if let Some(secret) = &host {

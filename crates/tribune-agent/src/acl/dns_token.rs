@@ -48,8 +48,11 @@ struct DnsTokenWarnings {
 impl DnsTokenWarnings {
     /// Returns the fault that `resolved` shows, if it is new. While Tribune is idle, Consul answers the lookups.
     fn note_result(&mut self, resolved: &Result<Authority, AuthorizeError>, is_idle: bool) -> Option<DnsTokenFault> {
+        if is_idle {
+            self.reported = None;
+            return None;
+        }
         let fault = match resolved {
-            _ if is_idle => None,
             Err(AuthorizeError::UnknownToken) => Some(DnsTokenFault::NotFound),
             Ok(authority) if authority.source() != Some(&TokenSource::DownPolicy) => {
                 authority.sees_none_like(&Topic::Nodes).then_some(DnsTokenFault::SeesNothing)

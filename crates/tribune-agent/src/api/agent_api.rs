@@ -248,9 +248,10 @@ impl AgentOperations for OwnAgentApi {
                 return Ok(ForceLeaveOutcome::StillAlive);
             }
 
-            let mut forced = match wan {
-                true => self.require_federation()?.force_leave(node, prune),
-                false => self.lan_pool.force_leave(node, prune).await,
+            let mut forced = if wan {
+                self.require_federation()?.force_leave(node, prune)
+            } else {
+                self.lan_pool.force_leave(node, prune).await
             };
             // Gossip may never have heard of an enrolled host, as after a restore. Only a server can tell that it exists.
             let state = self.role.replica().map(Replica::state);
@@ -262,9 +263,10 @@ impl AgentOperations for OwnAgentApi {
                 self.host_name.release_name(&name, caller).await.map_err(host_error)?;
                 forced |= is_unlisted;
             }
-            match forced {
-                true => Ok(ForceLeaveOutcome::Left),
-                false => Err(host_error(format!("agent: No node found with name '{node}'"))),
+            if forced {
+                Ok(ForceLeaveOutcome::Left)
+            } else {
+                Err(host_error(format!("agent: No node found with name '{node}'")))
             }
         })
     }

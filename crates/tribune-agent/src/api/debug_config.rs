@@ -78,9 +78,9 @@ fn node_fields(node: &AgentDescriber, settings: &Settings) -> DebugFields {
 }
 
 fn telemetry_fields(telemetry: &TelemetrySettings) -> Value {
-    let prefixes = |is_allowed| {
-        let rules = telemetry.filter.iter().filter(move |(_, allows)| *allows == is_allowed);
-        rules.map(|(prefix, _)| prefix).collect::<Vec<_>>()
+    let prefixes = |is_allowed: bool| {
+        let rules = telemetry.filter.iter().filter(move |rule| rule.is_included == is_allowed);
+        rules.map(|rule| &rule.prefix).collect::<Vec<_>>()
     };
     let mut fields = json!({
         "AllowedPrefixes": prefixes(true),

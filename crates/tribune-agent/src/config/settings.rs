@@ -542,7 +542,8 @@ mod tests {
         let sink = |protocol, address: &str| MetricsSink { protocol, address: address.to_owned() };
         let tagged = SinkProtocol::Dogstatsd(vec!["a:b".to_owned()]);
         assert_eq!(settings.telemetry.sinks, [sink(SinkProtocol::Statsd, "old:1"), sink(tagged, "dog")]);
-        assert_eq!(settings.telemetry.filter, [("consul.a".to_owned(), false)]);
+        let excluded = crate::telemetry::MetricPrefixRule { prefix: "consul.a".to_owned(), is_included: false };
+        assert_eq!(settings.telemetry.filter, [excluded]);
         assert!(warnings.iter().any(|warning| warning.text.contains("\"x\" is ignored")), "{warnings:?}");
     }
 

@@ -46,9 +46,10 @@ pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Op
     let has_any = |names: &[&str]| names.iter().any(|name| path.join(name).exists());
     let is_consuls =
         named.as_ref() == Some(&path) || has_any(&CONSUL_FILES) || path.join(OWN_DIR).join(MARKER_FILE).exists();
-    match is_consuls && !has_any(&[MARKER_FILE]) && !has_any(&TRIBUNE_FILES) {
-        true => (Some(path.join(OWN_DIR)), named.or(Some(path))),
-        false => (Some(path), named),
+    if is_consuls && !has_any(&[MARKER_FILE]) && !has_any(&TRIBUNE_FILES) {
+        (Some(path.join(OWN_DIR)), named.or(Some(path)))
+    } else {
+        (Some(path), named)
     }
 }
 

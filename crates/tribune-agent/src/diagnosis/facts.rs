@@ -61,7 +61,7 @@ impl FactReader {
             ..StatusResponses::default()
         };
         // A leader that has lost its quorum keeps its last report.
-        let report = self.server.autopilot_report().filter(|_| responses.has_leader);
+        let report = if responses.has_leader { self.server.autopilot_report() } else { None };
         if responses.has_leader && report.is_none() {
             return responses;
         }

@@ -20,7 +20,7 @@ use tribune_core::DatacenterName;
 use tribune_core::federation::{ClusterId, DatacenterEntry, WanServer, WanServerStatus};
 use tribune_federation::Links;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
-use tribune_raft::Replica;
+use tribune_raft::{ClusterView, Replica};
 
 use crate::host_port::resolve_host;
 use crate::membership;
@@ -201,10 +201,10 @@ impl ServerDescriber {
         for member in members.servers().iter().filter(|member| member.name != self.name) {
             let name = SmolStr::new(&member.name);
             let known = entry.servers.get(member.name.as_str());
-            // The leader adds a server to Raft only after it has presented its certificate.
-            let is_trusted = known.is_some_and(|known| known.tags.get("id") == Some(&member.id))
-                || cluster.servers.iter().any(|it| it.server.id == member.id && it.server.name.as_str() == name);
-            let Some(address) = membership::wan_address(member).filter(|_| is_trusted) else { continue };
+            if !is_trusted_sibling(member, known, &cluster) {
+                continue;
+            }
+            let Some(address) = membership::wan_address(member) else { continue };
             let observed = observe_server(member, address);
             let previous = seen.get(&name).and_then(Option::as_ref);
             changes.extend(revise_sibling(known, previous, &observed).map(|server| (name.clone(), server)));
@@ -213,7 +213,7 @@ impl ServerDescriber {
 
         for (name, known) in entry.servers.iter().filter(|(name, _)| **name != self.name) {
             let is_listed = members.iter().any(|member| member.name == *name && membership::is_server(member))
-                || cluster.servers.iter().any(|it| it.server.name.as_str() == name);
+                || is_in_raft(name, &cluster);
             let was_gone = seen.get(name) == Some(&None);
             // Without a leader, the Raft configuration may be outdated.
             if !is_listed && (was_gone || cluster.leader.is_some()) {
@@ -223,17 +223,38 @@ impl ServerDescriber {
             }
         }
 
-        if !changes.is_empty() {
-            let record =
-                |entry: &mut _| changes.into_iter().for_each(|(name, it)| record_observation(entry, &name, it));
-            self.links.edit_servers(&self.datacenter, record);
-        }
-
-        let is_up = |observations: &ServerObservations, name| matches!(observations.get(name), Some(Some(server)) if server.status == WanServerStatus::Alive);
-        let has_new_sibling = current.keys().any(|name| is_up(&current, name) && !is_up(seen, name));
+        self.record_observations(changes);
+        let has_new_sibling = has_any_come_up(seen, &current);
         *seen = current;
         has_new_sibling
     }
+
+    fn record_observations(&self, changes: Vec<(SmolStr, WanServer)>) {
+        if changes.is_empty() {
+            return;
+        }
+        let record = |entry: &mut _| changes.into_iter().for_each(|(name, it)| record_observation(entry, &name, it));
+        self.links.edit_servers(&self.datacenter, record);
+    }
+}
+
+/// Returns whether a member that claims to be a server is the one that the directory or Raft has under its name.
+fn is_trusted_sibling(member: &GossipMember, known: Option<&WanServer>, cluster: &ClusterView) -> bool {
+    // The leader adds a server to Raft only after it has presented its certificate.
+    known.is_some_and(|known| known.tags.get("id") == Some(&member.id))
+        || cluster.servers.iter().any(|it| it.server.id == member.id && it.server.name.as_str() == member.name.as_str())
+}
+
+fn is_in_raft(name: &str, cluster: &ClusterView) -> bool {
+    cluster.servers.iter().any(|it| it.server.name.as_str() == name)
+}
+
+/// Returns whether a server is alive that was not alive `before`.
+fn has_any_come_up(before: &ServerObservations, current: &ServerObservations) -> bool {
+    let is_up = |observed: Option<&Option<WanServer>>| {
+        observed.and_then(Option::as_ref).is_some_and(|server| server.status == WanServerStatus::Alive)
+    };
+    current.keys().any(|name| is_up(current.get(name)) && !is_up(before.get(name)))
 }
 
 /// Returns the tags of a server that other datacenters get. Its findings name hosts and clients of this one.

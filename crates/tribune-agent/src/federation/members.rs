@@ -49,11 +49,15 @@ impl Federation {
         let mut is_alone = self.consul_datacenters.is_empty();
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {
             other.cache_age = self.mirror.cache_age(&other.entry.name);
-            let problem = self.mirror.cache_problem(&other.entry.name).filter(|_| other.state.is_reachable());
-            status.cache_problems.extend(problem.map(|problem| (other.entry.name.clone(), problem)));
+            if let Some(problem) = self.mirror.cache_problem(&other.entry.name)
+                && other.state.is_reachable()
+            {
+                status.cache_problems.push((other.entry.name.clone(), problem));
+            }
             is_alone &= !other.entry.is_member();
         }
-        status.join_failure = self.join_failure.load_full().filter(|_| is_alone).map(|reason| String::clone(&reason));
+        status.join_failure =
+            if is_alone { self.join_failure.load_full().map(|reason| String::clone(&reason)) } else { None };
         status
     }
 

@@ -54,9 +54,11 @@ async fn pass_gate(State(service): State<Arc<WanService>>, request: Request) -> 
 }
 
 async fn handle_on_request_runtime(service: Arc<WanService>, request: Request) -> Response {
-    let call =
-        NodeCall::from_path(request.uri().path()).filter(|_| request.extensions().get::<PeerIdentity>().is_none());
-    if let Some(call @ (NodeCall::Authorities | NodeCall::Enroll | NodeCall::ConfirmEnrollment)) = call {
+    let call = NodeCall::from_path(request.uri().path());
+    let is_anonymous = request.extensions().get::<PeerIdentity>().is_none();
+    if let Some(call @ (NodeCall::Authorities | NodeCall::Enroll | NodeCall::ConfirmEnrollment)) = call
+        && is_anonymous
+    {
         let enrollment = Arc::clone(&service.enrollment);
         let enrolling = async move { enrollment.respond(call, EnrollmentPort::Wan, request).await };
         return run_on(&service.request_runtime, Box::pin(enrolling)).await.into_response();

@@ -155,7 +155,9 @@ impl NodeSecurity {
     /// Sets which certificates this datacenter accepts besides those that name a role. Host names are looked up in
     /// `pool`.
     pub(crate) fn set_datacenter_rules(&self, settings: &Settings, pool: &GossipPool) {
-        if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate()) {
+        if let Some(https) = &self.https
+            && settings.tls.https_awaits_certificate()
+        {
             let datacenter = settings.datacenter.clone();
             https.set_rules(DatacenterRules {
                 datacenter,
@@ -179,7 +181,10 @@ impl NodeSecurity {
         pool: &GossipPool,
         tokens: Arc<AgentTokenStore>,
     ) -> Option<CertificateRenewal> {
-        let credentials = self.rpc.clone().filter(|_| settings.tls.trust.awaits_certificate())?;
+        if !settings.tls.trust.awaits_certificate() {
+            return None;
+        }
+        let credentials = self.rpc.clone()?;
         let network = &settings.network;
         let is_served =
             [&network.https, &network.dns_tls, &network.dns_https, &network.xds_tls].iter().any(|it| !it.is_empty())
@@ -189,7 +194,7 @@ impl NodeSecurity {
             node: settings.identity.name.clone(),
             trust: self.trust,
             tokens,
-            https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate()),
+            https: if is_served && settings.tls.https_awaits_certificate() { self.https.clone() } else { None },
             roots: self.roots.clone(),
             survey: self.root_survey(settings)?,
             requested_names: settings.tls.requested_names.clone(),
@@ -204,7 +209,7 @@ impl NodeSecurity {
     pub(crate) fn credential_client(&self, settings: &Settings, pool: &GossipPool) -> CredentialClient {
         CredentialClient {
             known: self.known_servers.clone(),
-            host_key: self.host_key.clone().filter(|_| self.trust.is_enrolled()),
+            host_key: if self.trust.is_enrolled() { self.host_key.clone() } else { None },
             has_lost_name: self.has_lost_name.clone(),
             datacenter: settings.datacenter.clone(),
             pool: pool.clone(),

@@ -204,7 +204,10 @@ impl VerifiedServers {
 
     async fn write_file(&self, saved: &mut Vec<SavedServer>) {
         let current: Vec<_> = self.servers.load().values().map(|server| SavedServer::new(&server.member)).collect();
-        let Some(file) = self.file.clone().filter(|_| !current.is_empty() && current != *saved) else { return };
+        let Some(file) = self.file.clone() else { return };
+        if current.is_empty() || current == *saved {
+            return;
+        }
         let text = serde_json::to_string(&current).unwrap_or_default();
         *saved = current;
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write_atomically(&file, &text, FILE_MODE)).await {

@@ -83,7 +83,8 @@ impl AclDuties {
             let state = self.replica.state();
             let federation = state.federation();
             let seen = state.index_of(&Topic::Federation);
-            let due = federation.identity(&self.config.own).filter(|_| federation.acl_origin().is_none()).cloned();
+            let due =
+                if federation.acl_origin().is_none() { federation.identity(&self.config.own).cloned() } else { None };
             drop(state);
 
             let Some(origin) = due else {
@@ -195,7 +196,10 @@ impl AclDuties {
     /// Returns the change that creates the configured initial token, unless ACLs are already bootstrapped or were
     /// replicated.
     fn first_token(&self, state: &State, now: Timestamp) -> Option<AclChange> {
-        let secret = self.config.initial_management.clone().filter(|_| state.awaits_initial_token())?;
+        let secret = self.config.initial_management.clone()?;
+        if !state.awaits_initial_token() {
+            return None;
+        }
         let accessor = AclId::from_bytes(Uuid::new_v4().into_bytes());
         let token = management_token(NewTokenIds { accessor, secret }, "Initial Management Token", now);
         Some(AclChange::Bootstrap { token, reset: None })

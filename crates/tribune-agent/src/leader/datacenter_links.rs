@@ -30,8 +30,8 @@ impl LeaderDuty for LinkHistory {
         Box::pin(async move {
             loop {
                 sleep(INTERVAL).await;
-                for (datacenter, is_cut) in link_changes(&self.replica, &self.links, &self.links.status()) {
-                    if let Err(error) = term.propose(Command::SetDatacenterLink { datacenter, is_cut }).await {
+                for change in link_changes(&self.replica, &self.links, &self.links.status()) {
+                    if let Err(error) = term.propose(change).await {
                         warn!(%error, "failed to record datacenter link change");
                         break;
                     }
@@ -61,8 +61,8 @@ pub(crate) async fn log_primary_disagreements(links: Links) {
     }
 }
 
-/// Logs and returns the datacenters whose recorded state is outdated, each with whether it is cut off.
-fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> Vec<(DatacenterName, bool)> {
+/// Logs the datacenters whose recorded state is outdated, and returns the commands that update it.
+fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> Vec<Command> {
     let state = replica.state();
     let mut changes = Vec::new();
     for other in status.datacenters.iter().filter(|it| it.state != LinkState::Local && it.entry.is_member()) {
@@ -70,15 +70,17 @@ fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> 
         let was_cut = state.is_cut_off(&other.entry.name);
         if was_cut && other.state.is_reachable() {
             info!(%datacenter, "remote datacenter reachable again");
-            changes.push((datacenter.clone(), false));
+            changes.push(Command::SetDatacenterLink { datacenter: datacenter.clone(), is_cut: false });
         } else if !was_cut && links.lost_for(datacenter).is_some_and(|time| time >= PARTITION_MIN) {
             warn!(%datacenter, reason = other.reason, "remote datacenter unreachable");
-            changes.push((datacenter.clone(), true));
+            changes.push(Command::SetDatacenterLink { datacenter: datacenter.clone(), is_cut: true });
         }
     }
 
     let is_gone = |name: &DatacenterName| links.entry(name).is_some_and(|entry| !entry.is_member());
     let recorded = state.federation().datacenters().map(|entry| &entry.name);
-    changes.extend(recorded.filter(|name| state.is_cut_off(name) && is_gone(name)).map(|name| (name.clone(), false)));
+    for name in recorded.filter(|name| state.is_cut_off(name) && is_gone(name)) {
+        changes.push(Command::SetDatacenterLink { datacenter: name.clone(), is_cut: false });
+    }
     changes
 }

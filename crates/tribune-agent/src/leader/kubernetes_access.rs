@@ -52,7 +52,9 @@ pub(super) fn due_changes(
     }
 
     let mut missing = Vec::new();
-    missing.extend(policy(SYNC_POLICY, SYNC_RULES).filter(|_| is_primary && acl.policy_named(SYNC_POLICY).is_none()));
+    if is_primary && acl.policy_named(SYNC_POLICY).is_none() {
+        missing.extend(policy(SYNC_POLICY, SYNC_RULES));
+    }
     missing.extend(dns_token.map(|secret| token_for_dns(secret, is_primary, now)));
     missing.extend(lacks_method.then(auth_method));
     let rules = [

@@ -76,9 +76,10 @@ impl MassFailureGuard {
 
         let mut history = self.history.lock();
         let was_engaged = history.last_majority.is_some();
-        history.last_majority = match is_majority_at_once(times().collect(), total) {
-            true => Some(now),
-            false => history.last_majority.filter(|last| now - *last < RELEASE_DELAY && !failed.is_empty()),
+        history.last_majority = if is_majority_at_once(times().collect(), total) {
+            Some(now)
+        } else {
+            history.last_majority.filter(|last| now - *last < RELEASE_DELAY && !failed.is_empty())
         };
         let is_engaged = history.last_majority.is_some();
         report(was_engaged, is_engaged, failed.len(), total);

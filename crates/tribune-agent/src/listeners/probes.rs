@@ -40,11 +40,13 @@ impl NodeReadiness {
             RouteKind::Readiness => self.state.lock().map(|()| "ready"),
             _ => return None,
         };
+        if request.method() == Method::OPTIONS {
+            return Some([(ALLOW, "OPTIONS,GET")].into_response());
+        }
+        if ![Method::GET, Method::HEAD].contains(request.method()) {
+            return Some((StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "OPTIONS,GET")]).into_response());
+        }
         Some(match outcome {
-            _ if request.method() == Method::OPTIONS => [(ALLOW, "OPTIONS,GET")].into_response(),
-            _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
-                (StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "OPTIONS,GET")]).into_response()
-            }
             Ok(text) => text.into_response(),
             Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason).into_response(),
         })

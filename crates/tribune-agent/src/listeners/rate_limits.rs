@@ -62,7 +62,8 @@ impl RateLimits {
     /// Counts a request. The error is the time after which a retry may succeed.
     pub(crate) fn check(&self, is_write: bool, is_forwarded: bool, is_anonymous: bool) -> Result<(), Duration> {
         let Some(limit) = self.limit_of(is_write, is_forwarded) else { return Ok(()) };
-        let mut buckets = limit.anonymous.iter().filter(|_| is_anonymous).chain([&limit.all]);
+        let anonymous = if is_anonymous { limit.anonymous.as_ref() } else { None };
+        let mut buckets = anonymous.into_iter().chain([&limit.all]);
         let Err(TryWaitError::Insufficient(wait)) = buckets.try_for_each(Ratelimiter::try_wait) else { return Ok(()) };
 
         metrics::counter!("rpc.rate_limit.exceeded").increment(1);
@@ -74,7 +75,11 @@ impl RateLimits {
 
     fn limit_of(&self, is_write: bool, is_forwarded: bool) -> Option<&RateLimit> {
         let of_server = if is_write { &self.writes } else { &self.reads };
-        of_server.as_ref().or(self.forwarded.as_ref().filter(|_| is_forwarded))
+        match of_server {
+            Some(limit) => Some(limit),
+            None if is_forwarded => self.forwarded.as_ref(),
+            None => None,
+        }
     }
 }
 
@@ -103,7 +108,13 @@ mod tests {
     }
 
     fn accepted(limits: &RateLimits, is_write: bool, is_anonymous: bool) -> usize {
-        (0..100).filter(|_| limits.check(is_write, false, is_anonymous).is_ok()).count()
+        let mut count = 0;
+        for _ in 0..100 {
+            if limits.check(is_write, false, is_anonymous).is_ok() {
+                count += 1;
+            }
+        }
+        count
     }
 
     #[tokio::test(start_paused = true)]

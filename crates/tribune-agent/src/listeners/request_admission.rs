@@ -172,7 +172,9 @@ impl RequestAdmission {
         if demand.is_rated
             && let Err(wait) = rates.check(demand.is_write, demand.is_forwarded, holder == anonymous)
         {
-            if let Some(secret) = demand.secret.as_ref().filter(|_| holder == anonymous) {
+            if let Some(secret) = &demand.secret
+                && holder == anonymous
+            {
                 self.failed_lookups.record(anonymous, secret);
             }
             return Err(OverloadRefusal::Rate(wait));
@@ -181,7 +183,7 @@ impl RequestAdmission {
         Ok(AdmittedRequest {
             address: demand.address,
             holder,
-            unresolved: demand.secret.filter(|_| holder == anonymous),
+            unresolved: if holder == anonymous { demand.secret } else { None },
             permit: permit.map_err(|_| OverloadRefusal::Share)?,
             received: None,
             is_write: demand.is_write,

@@ -124,7 +124,7 @@ pub(crate) fn bind_all(
     drop(for_requests);
     let is_server = settings.cluster.is_server();
     let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc, false)).transpose()?;
-    let wan = network.wan.filter(|_| is_server && with_wan);
+    let wan = if is_server && with_wan { network.wan } else { None };
     let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address, false)).transpose()?;
     let lan = bind_gossip(network.lan)?;
     // Last, because this port yields to all others.
@@ -177,7 +177,9 @@ fn bind_each<T>(
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut bound = addresses.iter().map(|&address| bind(address, has_ipv4)).collect::<Result<Vec<_>, _>>()?;
     let wildcard = addresses.iter().position(|address| address.ip().is_unspecified());
-    if let Some(at) = wildcard.filter(|_| addresses.iter().all(SocketAddr::is_ipv4)) {
+    if let Some(at) = wildcard
+        && addresses.iter().all(SocketAddr::is_ipv4)
+    {
         let port = local_addr(&bound[at])?.port();
         bound.extend(bind((Ipv6Addr::UNSPECIFIED, port).into(), true).ok());
     }

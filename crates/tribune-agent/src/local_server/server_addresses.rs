@@ -66,11 +66,15 @@ impl ServerAddresses {
         loop {
             sleep(MEMBERSHIP_CHECK_INTERVAL).await;
             let cluster = replica.cluster();
-            for ClusterServer { server, .. } in cluster.servers.iter().filter(|_| cluster.is_leader) {
+            if !cluster.is_leader {
+                continue;
+            }
+            for ClusterServer { server, .. } in &cluster.servers {
                 // The view shows this server as it is now, whatever its entry says, so that is written once per term.
-                let current = match server.id == own.id {
-                    true => Some(own.clone()).filter(|_| own_entry_term != Some(cluster.term)),
-                    false => self.verified_info(server).filter(|current| current != server),
+                let current = if server.id == own.id {
+                    (own_entry_term != Some(cluster.term)).then(|| own.clone())
+                } else {
+                    self.verified_info(server).filter(|current| current != server)
                 };
                 let Some(current) = current else { continue };
                 // An expulsion finds an enrolled server by its name, so it must not get another one.

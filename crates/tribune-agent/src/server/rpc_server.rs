@@ -252,8 +252,9 @@ impl RpcServer {
 
     async fn share_builtin_ca(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         let is_encrypted = self.is_encrypted(&request);
-        let Some(builtin) = self.enrollment.builtin_ca.as_ref().filter(|_| is_encrypted) else {
-            return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned()));
+        let builtin = match &self.enrollment.builtin_ca {
+            Some(builtin) if is_encrypted => builtin,
+            _ => return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned())),
         };
         respond_with_ca(call, builtin, &self.agent.replica, request).await
     }

@@ -391,7 +391,9 @@ impl HostSetup {
     fn plan(&self, mut config: HostConfig) -> anyhow::Result<HostPlan> {
         let sources = ConfigSources { base: Some(config.to_hcl()), text_only: true, ..self.sources.clone() };
         let (settings, _) = Settings::read(&sources)?;
-        if let Some(missing) = settings.network.awaited_address.as_ref().filter(|_| !self.is_unattended) {
+        if let Some(missing) = &settings.network.awaited_address
+            && !self.is_unattended
+        {
             bail!("this host does not have {missing}");
         }
         if let Some(key) = overridden_key(&config, &settings) {
@@ -417,8 +419,10 @@ impl HostSetup {
     }
 
     fn files(&self, settings: &Settings) -> anyhow::Result<HostFiles> {
-        let data_dir =
-            settings.data_dir.clone().filter(|_| !settings.is_dev).context("an agent with -dev cannot enroll")?;
+        let data_dir = match &settings.data_dir {
+            Some(dir) if !settings.is_dev => dir.clone(),
+            _ => bail!("an agent with -dev cannot enroll"),
+        };
         Ok(HostFiles { config_dir: self.config_dir.clone(), data_dir, owner: self.owner })
     }
 

@@ -50,8 +50,8 @@ impl HostSetup {
         }
         let version = if source.is_ipv4() { "ipv4" } else { "ipv6" };
         let key = self.sources.read().peek::<String>(&format!("advertise_addr_{version}"));
-        let named = network.tagged_addresses.get(&format!("lan_{version}"));
-        let named = named.filter(|_| key.is_some_and(|text| !text.is_empty()));
+        let is_configured = key.is_some_and(|text| !text.is_empty());
+        let named = if is_configured { network.tagged_addresses.get(&format!("lan_{version}")) } else { None };
         let address: IpAddr = named.and_then(|text| text.parse().ok()).unwrap_or(source);
         // The default is not written, so that it follows the host if its address changes. A loopback address may only
         // stand for the lack of a default.

@@ -153,9 +153,11 @@ impl HostFiles {
         }
         self.write_data(HOST_KEY_FILE, &serde_json::to_vec(&content.host)?)?;
         self.write_data(SERVERS_FILE, &serde_json::to_vec(&content.servers)?)?;
-        match KeptAddress::of(content.address).filter(|_| content.config.has_builtin_ca) {
-            Some(kept) => self.write_data(KEPT_ADDRESS_FILE, &serde_json::to_vec(&kept)?)?,
-            None => remove_if_present(&self.data_dir.join(KEPT_ADDRESS_FILE))?,
+        match KeptAddress::of(content.address) {
+            Some(kept) if content.config.has_builtin_ca => {
+                self.write_data(KEPT_ADDRESS_FILE, &serde_json::to_vec(&kept)?)?
+            }
+            _ => remove_if_present(&self.data_dir.join(KEPT_ADDRESS_FILE))?,
         }
         self.write_setup(&content.setup)?;
         if let Some(token) = &content.management_token {
@@ -175,9 +177,10 @@ impl HostFiles {
     }
 
     pub(super) fn write_setup(&self, setup: &PendingSetup) -> anyhow::Result<()> {
-        match *setup == PendingSetup::default() {
-            true => remove_if_present(&self.data_dir.join(SETUP_FILE)),
-            false => self.write_data(SETUP_FILE, &serde_json::to_vec(setup)?),
+        if *setup == PendingSetup::default() {
+            remove_if_present(&self.data_dir.join(SETUP_FILE))
+        } else {
+            self.write_data(SETUP_FILE, &serde_json::to_vec(setup)?)
         }
     }
 

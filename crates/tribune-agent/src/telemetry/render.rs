@@ -216,8 +216,8 @@ fn full_name(name: &str, shape: MetricKind, settings: &TelemetrySettings) -> Str
 
 /// The longest matching prefix wins.
 fn passes_filter(name: &str, settings: &TelemetrySettings) -> bool {
-    let fitting = settings.filter.iter().filter(|(prefix, _)| name.starts_with(prefix.as_str()));
-    fitting.max_by_key(|(prefix, _)| prefix.len()).map_or(settings.filter_default, |(_, shows)| *shows)
+    let fitting = settings.filter.iter().filter(|rule| name.starts_with(rule.prefix.as_str()));
+    fitting.max_by_key(|rule| rule.prefix.len()).map_or(settings.filter_default, |rule| rule.is_included)
 }
 
 fn to_sample(visible: VisibleSeries) -> SampledValue {
@@ -274,7 +274,7 @@ mod tests {
     use metrics::{Label, Metadata, Recorder};
 
     use super::*;
-    use crate::telemetry::SERIES_MAX;
+    use crate::telemetry::{MetricPrefixRule, SERIES_MAX};
 
     const METADATA: Metadata<'static> = Metadata::new("test", metrics::Level::INFO, None);
 
@@ -381,7 +381,10 @@ mod tests {
 
     #[test]
     fn longest_filter_prefix_wins() {
-        let rules = vec![("consul.api".to_owned(), false), ("consul.api.http".to_owned(), true)];
+        let rules = vec![
+            MetricPrefixRule { prefix: "consul.api".to_owned(), is_included: false },
+            MetricPrefixRule { prefix: "consul.api.http".to_owned(), is_included: true },
+        ];
         let filtered = TelemetrySettings { filter: rules, ..settings() };
         assert!(passes_filter("consul.api.http", &filtered));
         assert!(!passes_filter("consul.api.other", &filtered));

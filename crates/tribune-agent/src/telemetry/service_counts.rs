@@ -45,7 +45,7 @@ mod tests {
     use tribune_core::{Index, ServiceName};
 
     use super::*;
-    use crate::telemetry::{TelemetrySettings, render_prometheus};
+    use crate::telemetry::{MetricPrefixRule, TelemetrySettings, render_prometheus};
 
     fn service(name: &str, counts: [u32; 4]) -> ServiceOutline {
         ServiceOutline {
@@ -56,7 +56,7 @@ mod tests {
         }
     }
 
-    fn series(metrics: &MetricsRegistry, filter: &[(String, bool)]) -> Vec<String> {
+    fn series(metrics: &MetricsRegistry, filter: &[MetricPrefixRule]) -> Vec<String> {
         let prometheus_retention = Some(Duration::from_secs(60));
         let settings = TelemetrySettings { prometheus_retention, filter: filter.to_vec(), ..Default::default() };
         let text = render_prometheus(metrics, &settings).unwrap();
@@ -77,7 +77,8 @@ mod tests {
             r#"{service="web",status="maintenance"} 2"#,
         ];
         assert_eq!(series(&metrics, &[]), expected);
-        assert_eq!(series(&metrics, &[("consul.tribune.service".to_owned(), false)]), [""; 0]);
+        let excluded = MetricPrefixRule { prefix: "consul.tribune.service".to_owned(), is_included: false };
+        assert_eq!(series(&metrics, &[excluded]), [""; 0]);
         metrics.replace_service_counts(Vec::new());
         assert_eq!(series(&metrics, &[]), [""; 0]);
     }

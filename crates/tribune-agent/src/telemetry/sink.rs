@@ -81,7 +81,9 @@ impl MetricsSender {
 
 impl MetricsSink {
     async fn send(&self, lines: &[String]) -> io::Result<()> {
-        if let Some(path) = self.address.strip_prefix("unix://").filter(|_| self.protocol != SinkProtocol::Statsite) {
+        if let Some(path) = self.address.strip_prefix("unix://")
+            && self.protocol != SinkProtocol::Statsite
+        {
             return timeout(SEND_TIMEOUT, send_to_path(path, lines)).await?;
         }
         let addresses = resolve_host(&self.address, DEFAULT_PORT).await.map_err(io::Error::other)?;
@@ -119,7 +121,7 @@ impl SinkProtocol {
     /// Renders the last interval as newline-terminated lines.
     fn render(&self, metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Vec<String> {
         let has_tags = matches!(self, Self::Dogstatsd(_));
-        let host_name = settings.host_name.clone().filter(|_| !has_tags);
+        let host_name = if has_tags { None } else { settings.host_name.clone() };
         let visible = visible_series(metrics, &TelemetrySettings { host_name, ..settings.clone() });
         visible.iter().flat_map(|series| self.render_series(series)).collect()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::IdentitySettings;
 use crate::config::Config;
 use crate::logging::{LogFileSettings, LogFormat, LoggingSettings, SyslogFacility};
-use crate::telemetry::{MetricsSink, SinkProtocol, TelemetrySettings};
+use crate::telemetry::{MetricPrefixRule, MetricsSink, SinkProtocol, TelemetrySettings};
 
 /// Age at which the log file is rotated by default.
 const LOG_ROTATE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
@@ -67,8 +67,8 @@ pub(super) fn resolve_telemetry(
     let description = "`+prefix` includes and `-prefix` excludes metrics; the longest matching prefix wins";
     for rule in config.get("telemetry.prefix_filter", Vec::new(), description) {
         match (rule.strip_prefix('+'), rule.strip_prefix('-')) {
-            (Some(prefix), _) => filter.push((prefix.to_owned(), true)),
-            (_, Some(prefix)) => filter.push((prefix.to_owned(), false)),
+            (Some(prefix), _) => filter.push(MetricPrefixRule { prefix: prefix.to_owned(), is_included: true }),
+            (_, Some(prefix)) => filter.push(MetricPrefixRule { prefix: prefix.to_owned(), is_included: false }),
             _ if rule.is_empty() => {}
             _ => config
                 .warn("telemetry.prefix_filter", &format!("has a rule without a leading + or -: {rule:?} is ignored")),

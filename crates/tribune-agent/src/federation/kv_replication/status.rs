@@ -27,7 +27,10 @@ impl KvCopyStatus {
             let progress = progress.as_ref();
             let freeze = progress.and_then(|progress| progress.freeze.as_ref());
             // The progress may still be that of a copy that this one has replaced.
-            let lag = progress.filter(|_| copy.completed_at.is_some()).and_then(|progress| progress.lag(copy));
+            let lag = match progress {
+                Some(progress) if copy.completed_at.is_some() => progress.lag(copy),
+                _ => None,
+            };
             KvCopyBody {
                 prefix: copy.subscription.prefix.to_string(),
                 from: copy.subscription.source.to_string(),

@@ -113,7 +113,10 @@ impl GossipKeyRotation {
     /// Records that the saved keyring is newer than this expulsion. Losing the record costs one more rotation.
     pub(crate) async fn record_rotation(&self, expulsion: u64) {
         let previous = self.rotated_after.swap(expulsion, Ordering::AcqRel);
-        let Some(file) = self.file.clone().filter(|_| previous != expulsion) else { return };
+        if previous == expulsion {
+            return;
+        }
+        let Some(file) = self.file.clone() else { return };
         let write = move || write_atomically(&file, expulsion.to_string(), PRIVATE_MODE);
         if let Ok(Err(error)) = spawn_blocking(write).await {
             warn!(%error, "failed to record the rotation of the gossip key");
@@ -220,7 +223,7 @@ impl GossipKeyRotation {
     pub(crate) async fn respond(&self, request: Request, is_from_server: bool) -> Result<Vec<u8>, RpcRefusal> {
         let presented = presented_key(&request);
         let GossipKeysRequest { forwarded_for } = read_message(NodeCall::GossipKeys, request).await?;
-        let forwarded_for = forwarded_for.filter(|_| is_from_server);
+        let forwarded_for = if is_from_server { forwarded_for } else { None };
         let is_forwarded = forwarded_for.is_some();
         let key = forwarded_for.map_or(presented, Ok)?;
         find_host(&self.server.replica, &key).await?;

@@ -92,20 +92,28 @@ impl EnrollmentService {
         if !is_host && self.builtin_ca.as_ref().is_some_and(|builtin| builtin.is_rehearsal()) {
             return Err(REHEARSAL_NEVER_FEDERATES.to_owned());
         }
-        let missing = match role {
-            _ if !self.settings.acl.enabled => "acl.enabled".to_owned(),
-            _ if authorities.is_empty() => "a certificate; `tribune init` sets up a datacenter that has one".to_owned(),
-            _ if !are_within_limits(&authorities) => format!("a ca_file with at most {AUTHORITIES_MAX} CAs"),
-            _ if is_host && !self.lan_pool.is_encrypted() => "a gossip key (encrypt)".to_owned(),
-            InvitedRole::Client if !self.settings.tls.trust.issues_certificates() => {
-                "auto_encrypt.allow_tls".to_owned()
+        let missing = if !self.settings.acl.enabled {
+            "acl.enabled".to_owned()
+        } else if authorities.is_empty() {
+            "a certificate; `tribune init` sets up a datacenter that has one".to_owned()
+        } else if !are_within_limits(&authorities) {
+            format!("a ca_file with at most {AUTHORITIES_MAX} CAs")
+        } else if is_host && !self.lan_pool.is_encrypted() {
+            "a gossip key (encrypt)".to_owned()
+        } else {
+            match role {
+                InvitedRole::Client if !self.settings.tls.trust.issues_certificates() => {
+                    "auto_encrypt.allow_tls".to_owned()
+                }
+                InvitedRole::Server if self.builtin_ca.is_none() => {
+                    "the built-in CA of `tribune init`; with your own, use `tribune tls cert create -server`".to_owned()
+                }
+                InvitedRole::Datacenter { .. } if self.links.is_none() => "a WAN port (ports.serf_wan)".to_owned(),
+                InvitedRole::Datacenter { .. } if primary != self.settings.datacenter => {
+                    format!("a server of the primary, {primary}")
+                }
+                _ => return Ok(authorities),
             }
-            InvitedRole::Server if self.builtin_ca.is_none() => {
-                "the built-in CA of `tribune init`; with your own, use `tribune tls cert create -server`".to_owned()
-            }
-            _ if !is_host && self.links.is_none() => "a WAN port (ports.serf_wan)".to_owned(),
-            _ if !is_host && primary != self.settings.datacenter => format!("a server of the primary, {primary}"),
-            _ => return Ok(authorities),
         };
         Err(format!("an invitation for a {role} needs {missing}"))
     }
@@ -283,7 +291,7 @@ impl EnrollmentService {
         };
         let primary_datacenter = self.primary_datacenter();
         let confirmed = if self.builtin_ca.is_some() { ConfirmedServer::all_of(&self.replica) } else { Vec::new() };
-        let data_dir = self.settings.data_dir.as_deref().filter(|_| ca.is_some());
+        let data_dir = if ca.is_some() { self.settings.data_dir.as_deref() } else { None };
         let replaced = self.replica.state().backup_secret().cloned().map(BackupSecret);
         let backup_secret = data_dir.and_then(|dir| replaced.or_else(|| read_backup_secret(dir).ok()));
         Some(HostGrant {

@@ -79,7 +79,7 @@ impl NodeTransport for Link {
         _: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
         Box::pin(async move {
-            let gateway = self.gateway.lock().clone().filter(|_| !self.is_cut.load(Ordering::Relaxed));
+            let gateway = if self.is_cut.load(Ordering::Relaxed) { None } else { self.gateway.lock().clone() };
             let gateway = gateway.ok_or_else(|| CallError::NotSent("the link is cut".to_owned()))?;
             if request.uri().path() == NodeCall::AclCopy.path() {
                 drop(self.stall.lock().await);

@@ -18,7 +18,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(10);
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
-fn run_scenario(scenario: &str, fault: Option<Fault>) -> (bool, String) {
+struct ScenarioResult {
+    passed: bool,
+    text: String,
+}
+
+fn run_scenario(scenario: &str, fault: Option<Fault>) -> ScenarioResult {
     let mut child = Child::new(std::env::current_exe().unwrap());
     child.args([
         "--include-ignored",
@@ -29,7 +34,7 @@ fn run_scenario(scenario: &str, fault: Option<Fault>) -> (bool, String) {
     child.env(FAULT, fault.map_or_else(|| "none".to_owned(), |fault| format!("{fault:?}")));
     let Output { status, stdout, stderr } = child.output().unwrap();
     assert!(String::from_utf8_lossy(&stdout).contains("running 1 test"), "there is no {scenario}");
-    (status.success(), String::from_utf8_lossy(&stderr).into_owned())
+    ScenarioResult { passed: status.success(), text: String::from_utf8_lossy(&stderr).into_owned() }
 }
 
 #[test]
@@ -41,9 +46,9 @@ fn planted_faults_are_found_in_their_scenarios() {
     let mut checked = 0;
     for fault in Fault::ALL {
         let FaultFinder::LeaderTasks(scenario) = fault.found_by() else { continue };
-        let (passed, text) = run_scenario(scenario, None);
+        let ScenarioResult { passed, text } = run_scenario(scenario, None);
         assert!(passed, "{text}");
-        let (passed, text) = run_scenario(scenario, Some(fault));
+        let ScenarioResult { passed, text } = run_scenario(scenario, Some(fault));
         assert!(!passed, "{fault:?} was not found by {scenario}");
         assert!(text.contains("FOUND"), "{scenario} fails for another reason: {text}");
         checked += 1;

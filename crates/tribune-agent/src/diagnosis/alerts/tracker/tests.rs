@@ -73,7 +73,9 @@ impl Site {
     }
 
     fn save(&mut self) {
-        if let Some(changes) = self.tracker.changes_to_save().filter(|_| self.can_store) {
+        if let Some(changes) = self.tracker.changes_to_save()
+            && self.can_store
+        {
             change_alerts(&mut self.stored, &changes);
         }
     }
