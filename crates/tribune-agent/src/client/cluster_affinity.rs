@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{debug, warn};
 use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 
 /// How long after the first server is seen the choice may still switch to a larger cluster. Servers are discovered one
@@ -34,6 +34,31 @@ struct ChosenCluster {
     choice_started: Instant,
 }
 
+/// How far an earlier choice of a cluster binds the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ClusterChoice<'a> {
+    /// No cluster was chosen, or none of its servers is left. The choice starts again.
+    None,
+    /// The choice is so recent that a larger cluster may still replace it.
+    Open { since: Instant },
+    /// The agent stays with its cluster, whose current ID is `id`.
+    Final { id: &'a str, since: Instant },
+}
+
+impl<'a> ClusterChoice<'a> {
+    fn at(before: Option<&ChosenCluster>, clusters: &BTreeMap<&'a str, Vec<&GossipMember>>, now: Instant) -> Self {
+        let Some(before) = before else { return Self::None };
+        let since = before.choice_started;
+        if now.duration_since(since) < CHOICE_OPEN_TIME {
+            return Self::Open { since };
+        }
+        match follow_cluster(before, clusters) {
+            Some(id) => Self::Final { id, since },
+            None => Self::None,
+        }
+    }
+}
+
 impl ChosenCluster {
     /// Returns whether these are exactly its servers and all of them name it, so that there is nothing to choose.
     fn consists_of(&self, servers: &[&GossipMember]) -> bool {
@@ -53,6 +78,11 @@ impl ClusterAffinity {
         }
         let chosen = choose_cluster(before.as_deref(), &servers, now);
         if before.as_deref() != chosen.as_ref() {
+            let previous = before.as_deref().map(|before| before.id.as_str());
+            let cluster = chosen.as_ref().map(|chosen| chosen.id.as_str());
+            if cluster != previous {
+                debug!(?cluster, ?previous, "changed the cluster whose servers this agent uses");
+            }
             self.0.store(chosen.clone().map(Arc::new));
         }
 
@@ -79,12 +109,11 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
         }
     }
 
-    let final_choice = before.filter(|before| now.duration_since(before.choice_started) >= CHOICE_OPEN_TIME);
-    let retained = final_choice.and_then(|chosen| follow_cluster(chosen, &clusters));
-    let largest = || clusters.iter().max_by_key(|(_, servers)| (alive_servers(servers).count(), servers.len()));
-    // Once no server of a cluster is left, the choice starts again.
-    let started = before.filter(|_| final_choice.is_none() || retained.is_some());
-    let id = retained.or_else(|| largest().map(|(id, _)| *id))?;
+    let (id, choice_started) = match ClusterChoice::at(before, &clusters, now) {
+        ClusterChoice::None => (largest_cluster(&clusters)?, now),
+        ClusterChoice::Open { since } => (largest_cluster(&clusters)?, since),
+        ClusterChoice::Final { id, since } => (id, since),
+    };
     let mut own: BTreeSet<_> =
         clusters.remove(id)?.iter().chain(&without_cluster).map(|server| server.id.clone()).collect();
     // Recovered servers can appear before gossip has marked the lost ones as failed, and must be followed once it has.
@@ -99,8 +128,14 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
         id: id.to_owned(),
         servers: own,
         foreign_servers: clusters.values().flatten().map(|server| server.name.clone()).collect(),
-        choice_started: started.map_or(now, |before| before.choice_started),
+        choice_started,
     })
+}
+
+/// Returns the ID of the cluster with the most live servers. The number of all its servers breaks a tie.
+fn largest_cluster<'a>(clusters: &BTreeMap<&'a str, Vec<&GossipMember>>) -> Option<&'a str> {
+    let largest = clusters.iter().max_by_key(|(_, servers)| (alive_servers(servers).count(), servers.len()));
+    largest.map(|(id, _)| *id)
 }
 
 /// Returns the current ID of the chosen cluster, or `None` if none of its servers remain.
@@ -203,6 +238,29 @@ mod tests {
         check(&[("a X, b X, c X", "abc"), ("a W, b X, c X", "bc"), ("a W, b! X, c! X", "a")]);
         // A server that has joined another cluster was not recovered.
         check(&[("a X, b -", "ab"), ("a X, b Y, s Y", "a"), ("a! X, b Y, s Y", "a")]);
+    }
+
+    #[test]
+    fn a_choice_is_open_at_first_and_final_while_its_servers_remain() {
+        let since = Instant::now();
+        let own = members("a X");
+        let before = choose_cluster(None, &[&own[0]], since);
+        let cases = [
+            ("a X", 9, ClusterChoice::Open { since }),
+            ("s Y", 9, ClusterChoice::Open { since }),
+            ("a X", 10, ClusterChoice::Final { id: "X", since }),
+            ("a! X", 10, ClusterChoice::Final { id: "X", since }),
+            ("a W", 10, ClusterChoice::Final { id: "W", since }),
+            ("s Y", 10, ClusterChoice::None),
+        ];
+        for (text, seconds, expected) in cases {
+            let servers = members(text);
+            let (_, cluster) = text.split_once(' ').unwrap();
+            let clusters = BTreeMap::from([(cluster, vec![&servers[0]])]);
+            let now = since + Duration::from_secs(seconds);
+            assert_eq!(ClusterChoice::at(before.as_ref(), &clusters, now), expected, "{text} after {seconds} s");
+            assert_eq!(ClusterChoice::at(None, &clusters, now), ClusterChoice::None);
+        }
     }
 
     #[test]
