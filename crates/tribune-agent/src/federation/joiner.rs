@@ -1,6 +1,8 @@
 //! Joins other datacenters through the configured addresses, and again whenever one is unreachable, because the names
 //! may resolve differently by then. A healthy federation causes neither lookups nor traffic.
 
+mod schedule;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,8 +11,8 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
+use tribune_core::DatacenterName;
 use tribune_core::federation::LinkState;
-use tribune_core::{Backoff, DatacenterName};
 use tribune_federation::WanJoinError;
 use tribune_gossip::{ConsulAgentFound, is_consul_agent};
 use tribune_raft::Replica;
@@ -18,13 +20,8 @@ use tribune_raft::Replica;
 use super::Federation;
 use crate::config::settings::JoinSettings;
 use crate::host_port::resolve_configured;
+use schedule::{PAUSE_MAX, PAUSE_MIN, WanJoinOutcome, WanJoinSchedule, WanJoinStep};
 
-/// Initial backoff after an attempt.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Maximum backoff. With the time for an attempt, a datacenter rejoins within 35 s.
-const PAUSE_MAX: Duration = Duration::from_secs(25);
-/// Maximum backoff before the first join. The other side does not know this datacenter yet, so it cannot call.
-const FIRST_JOIN_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Minimum time between warnings about the same failures.
 const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of concurrent lookups or joins.
@@ -118,30 +115,22 @@ impl WanJoiner {
         let links = self.federation.links.clone();
         let own = self.federation.own_datacenter.clone();
         let mut changes = links.changes();
-        let joining = self.joining.clone();
 
         // A datacenter joins under its cluster ID, which exists once it is bootstrapped.
         while links.entry(&own).is_none() {
             let _ = changes.changed().await;
         }
 
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-        let mut attempts = 0;
-        let is_configured = !joining.retry_join.is_empty();
+        let mut schedule = WanJoinSchedule::new(&self.joining);
         loop {
             self.federation.gate.wait_until_open().await;
             changes.mark_unchanged();
-            let mut names = self.names_of_lost_inviter();
-            if is_configured && self.has_work() {
-                names.extend_from_slice(&joining.retry_join);
-            }
+            let names = self.names_to_try();
             if names.is_empty() {
-                // Otherwise the failure is that of a pending invitation.
-                if is_configured || attempts > 0 {
+                if schedule.owns_failure() {
                     self.federation.join_failure.store(None);
                 }
-                backoff.reset();
-                attempts = 0;
+                schedule.note_idle();
                 // The links do not signal that the log has new names.
                 let _ = timeout(PAUSE_MAX, changes.changed()).await;
                 sleep(PAUSE_MIN).await;
@@ -149,19 +138,36 @@ impl WanJoiner {
             }
 
             let round = self.try_names(&names).await;
-            let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
-            let failure = round.failures.iter().next().filter(|_| is_alone);
-            self.federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
-            // In a migration, the others may run Consul for weeks.
-            let may_give_up = !self.federation.gate.is_migrating() && self.federation.consul_datacenters.is_empty();
-            attempts = if failure.is_some() && may_give_up { attempts + 1 } else { 0 };
-            if is_configured && joining.retry_max.is_some_and(|max| attempts >= max) {
-                return Err(format!("failed to join the federation after {attempts} attempts (retry_max)"));
+            let outcome = self.record_outcome(&round);
+            match schedule.note_attempt(outcome) {
+                WanJoinStep::RetryAfter(pause) => sleep(pause).await,
+                WanJoinStep::GiveUp { attempts } => {
+                    return Err(format!("failed to join the federation after {attempts} attempts (retry_max)"));
+                }
             }
+        }
+    }
 
-            let is_urgent = failure.is_some() && joining.retry_max.is_none();
-            backoff.set_max(joining.retry_interval.min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX }));
-            sleep(backoff.next_delay()).await;
+    fn names_to_try(&self) -> Vec<String> {
+        let mut names = self.names_of_lost_inviter();
+        if !self.joining.retry_join.is_empty() && self.has_work() {
+            names.extend_from_slice(&self.joining.retry_join);
+        }
+        names
+    }
+
+    /// Records in the status why this datacenter is still alone, if it is, and returns how the round has ended.
+    fn record_outcome(&self, round: &WanJoinRound) -> WanJoinOutcome {
+        let federation = &self.federation;
+        let is_alone = !round.has_joined_other && federation.reachability().is_empty();
+        let failure = if is_alone { round.failures.first_key_value() } else { None };
+        federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
+        if failure.is_none() {
+            WanJoinOutcome::NotIsolated
+        } else if federation.gate.is_migrating() || !federation.consul_datacenters.is_empty() {
+            WanJoinOutcome::IsolatedInMigration
+        } else {
+            WanJoinOutcome::Isolated
         }
     }
 
