@@ -4,7 +4,6 @@
 //! The host makes it at startup, when the leader announces a change, and when gossip suggests that it has missed one.
 //! While it is enrolled and gossip agrees with the last response, it makes no calls.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,25 +14,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_api::manual::manual_section;
-use tribune_core::Backoff;
 use tribune_core::acl::TokenSecret;
 use tribune_gossip::{Keyring, MemberStatus};
 use tribune_rpc::NodeCall;
 
+use super::keyring_follower::{FETCH_PAUSE_MIN, KeyringFetchCause, KeyringFollower, KeyringPhase};
 use super::rotation::{GossipKeyRotation, GossipKeysRequest, GossipKeysResponse};
+use super::server_finder::{LiveServer, ServerFinder};
 use crate::config::settings::JoinSettings;
 use crate::host_port::resolve_configured;
 use crate::identity::credential_client::CredentialClient;
-
-/// Minimum time between two fetches, because any member can send an announcement.
-const FETCH_PAUSE_MIN: Duration = Duration::from_millis(250);
-
-/// Limit of the backoff between fetches that change nothing, such as those that a host with an old key causes.
-const FETCH_PAUSE_MAX: Duration = Duration::from_secs(10);
-
-/// How long messages that no key decrypts are attributed to the expelled host, once a rotation has ended. That host
-/// still has the old key, and keeps sending to all members until it has marked them as failed.
-const EXPELLED_HOST_GRACE: Duration = Duration::from_secs(15);
 
 /// Interval between comparisons of the confirmed servers with those in gossip.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -85,56 +75,72 @@ impl KeyringSync {
 
     async fn follow_keyring(&self) {
         let pool = &self.client.pool;
-        let mut backoff = Backoff::new(FETCH_PAUSE_MIN, FETCH_PAUSE_MAX);
-        let mut failures = 0_u32;
-        let mut searched: Option<Instant> = None;
-        let mut heeds_mismatch_from = Instant::now();
-        let mut retries_early_from = Instant::now();
+        let mut follower = KeyringFollower::new(Instant::now());
+        let mut finder = ServerFinder::new(self.joining.retry_interval);
         loop {
             let before = pool.keyring();
-            let live_servers = self.live_servers();
+            finder.note_fetch(self.live_servers());
             match Box::pin(self.fetch_keyring(Vec::new())).await {
-                Ok(()) => failures = 0,
+                Ok(()) => follower.note_success(),
                 Err(error) => {
-                    failures = failures.saturating_add(1);
-                    report_failure(&error, failures);
-                    // An entry may call a cloud provider, which must not happen more often than for gossip.
-                    if searched.is_none_or(|at| at.elapsed() >= self.joining.retry_interval) {
+                    report_failure(&error, follower.note_failure());
+                    if finder.may_search(Instant::now()) {
                         self.search_servers().await;
-                        searched = Some(Instant::now());
+                        finder.note_search(Instant::now());
                     }
                 }
             }
-            if pool.keyring() != before {
-                backoff.reset();
-                let has_rotation_ended = pool.keyring().is_some_and(|keyring| keyring.keys().count() == 1);
-                let grace = if has_rotation_ended { EXPELLED_HOST_GRACE } else { Duration::ZERO };
-                heeds_mismatch_from = Instant::now() + grace;
+            let after = pool.keyring();
+            if after != before {
+                let key_count = after.as_ref().map_or(0, |keyring| keyring.keys().count());
+                follower.note_new_keyring(key_count, Instant::now());
             }
 
             sleep(FETCH_PAUSE_MIN).await;
-            let pause = backoff.next_delay();
-            let is_settled = failures == 0;
-            let due = async {
-                sleep(pause).await;
-                if is_settled {
-                    self.wait_for_stale_keyring(live_servers, heeds_mismatch_from).await;
+            let pause = follower.next_pause();
+            let cause = match follower.phase(Instant::now()) {
+                KeyringPhase::Retrying { early_from } => self.wait_for_retry(pause, early_from).await,
+                KeyringPhase::Settled | KeyringPhase::JustRotated => {
+                    self.wait_for_change(pause, &follower, &mut finder).await
                 }
             };
-            // A message with an unknown key during an outage may come from a restored server, which already probes this
-            // host. Anybody can send one, so only one in each longest pause counts.
-            let unknown_key = async move {
-                sleep_until(retries_early_from).await;
-                pool.keyring_mismatched().await;
-            };
-            tokio::select! {
-                () = pool.keyring_announced() => backoff.reset(),
-                () = unknown_key, if !is_settled => {
-                    debug!("fetching the gossip keys early, because a member uses another key");
-                    retries_early_from = Instant::now() + FETCH_PAUSE_MAX;
-                }
-                () = due => {}
+            follower.note_cause(cause, Instant::now());
+        }
+    }
+
+    /// Waits after a fetch that has failed.
+    async fn wait_for_retry(&self, pause: Duration, early_from: Instant) -> KeyringFetchCause {
+        let pool = &self.client.pool;
+        // A message with an unknown key during an outage may come from a restored server, which already probes this
+        // host.
+        let unknown_key = async {
+            sleep_until(early_from).await;
+            pool.keyring_mismatched().await;
+        };
+        tokio::select! {
+            () = pool.keyring_announced() => KeyringFetchCause::Announced,
+            () = unknown_key => {
+                debug!("fetching the gossip keys early, because a member uses another key");
+                KeyringFetchCause::UnknownKey
             }
+            () = sleep(pause) => KeyringFetchCause::Due,
+        }
+    }
+
+    /// Waits after a fetch that has succeeded.
+    async fn wait_for_change(
+        &self,
+        pause: Duration,
+        follower: &KeyringFollower,
+        finder: &mut ServerFinder,
+    ) -> KeyringFetchCause {
+        let due = async {
+            sleep(pause).await;
+            self.wait_for_stale_keyring(follower, finder).await;
+        };
+        tokio::select! {
+            () = self.client.pool.keyring_announced() => KeyringFetchCause::Announced,
+            () = due => KeyringFetchCause::Due,
         }
     }
 
@@ -148,37 +154,36 @@ impl KeyringSync {
         self.client.known.guess(&found);
     }
 
-    /// Returns the IDs of the live members that claim to be servers, and whether the leader has confirmed each.
-    fn live_servers(&self) -> BTreeSet<(String, bool)> {
+    fn live_servers(&self) -> Vec<LiveServer> {
         let members = self.client.pool.members();
         let alive = members.servers().iter().filter(|server| server.status == MemberStatus::Alive);
-        alive.map(|server| (server.id.clone(), self.client.known.has_confirmed(server))).collect()
+        alive
+            .map(|server| LiveServer { id: server.id.clone(), is_confirmed: self.client.known.has_confirmed(server) })
+            .collect()
     }
 
-    /// Waits for a sign that the keys or the confirmed servers are out of date. `before` is from before the last fetch.
-    async fn wait_for_stale_keyring(&self, mut before: BTreeSet<(String, bool)>, heeds_mismatch_from: Instant) {
+    /// Waits for a sign that the keys or the confirmed servers are out of date.
+    async fn wait_for_stale_keyring(&self, follower: &KeyringFollower, finder: &mut ServerFinder) {
         loop {
             if timeout(CHECK_INTERVAL, self.client.pool.keyring_mismatched()).await.is_ok() {
-                if Instant::now() >= heeds_mismatch_from {
+                if follower.phase(Instant::now()) != KeyringPhase::JustRotated {
+                    debug!("fetching the gossip keys, because a member uses another key");
                     return;
                 }
                 debug!("not fetching the gossip keys after a mismatch, because they have just been rotated");
                 sleep(CHECK_INTERVAL).await;
             }
-            let live = self.live_servers();
-            // A server that returns may have been replaced meanwhile, or have another address.
-            let is_in_doubt =
-                |(id, is_confirmed): &(String, bool)| !is_confirmed || !before.iter().any(|(earlier, _)| earlier == id);
+            let doubt = finder.compare(self.live_servers());
             let has_moved = self.client.gossiped_servers().iter().any(|it| !self.client.known.addresses().contains(it));
-            let is_cut_off = |it: &GossipKeyRotation| it.is_due() || !it.server.replica.leader_status().known_leader;
-            if live.is_empty()
-                || live.iter().any(is_in_doubt)
-                || has_moved
-                || self.rotation.as_deref().is_some_and(is_cut_off)
-            {
+            if doubt.is_some() || has_moved {
+                debug!(?doubt, has_moved, "fetching the servers, because gossip disagrees with the confirmed ones");
                 return;
             }
-            before = live;
+            let is_cut_off = |it: &GossipKeyRotation| it.is_due() || !it.server.replica.leader_status().known_leader;
+            if self.rotation.as_deref().is_some_and(is_cut_off) {
+                debug!("fetching the gossip keys, because a rotation is due or this server has no leader");
+                return;
+            }
         }
     }
 
@@ -216,7 +221,7 @@ impl KeyringSync {
         }
         self.client.known.confirm(response.servers).await;
         let own_id = self.rotation.as_ref().map(|rotation| &rotation.server.own_info.id);
-        let sees_server = self.live_servers().iter().any(|(id, is_confirmed)| *is_confirmed && Some(id) != own_id);
+        let sees_server = self.live_servers().iter().any(|server| server.is_confirmed && Some(&server.id) != own_id);
         if (was_cut_off || !sees_server) && !self.leave_requested.is_cancelled() {
             debug!(was_cut_off, "joining the servers because their gossip key or their addresses have changed");
             let _elapsed = timeout(JOIN_WAIT, pool.join(&response.gossip_addresses)).await;
