@@ -20,6 +20,7 @@ mod isolated_leader;
 mod kubernetes_access;
 mod mass_failure_guard;
 mod member_restriction;
+mod member_round;
 mod node_batches;
 mod node_expiry;
 mod restored_nodes;
@@ -33,14 +34,11 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
-use tribune_core::membership::{
-    FailedHolders, Member, SeenDepartures, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes,
-    mark_missing_nodes, reconcile_members,
-};
+use tribune_core::membership::{Member, SyncLag};
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
-use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus, Suspicions};
 use tribune_net::NodeClient;
-use tribune_raft::{LeaderDuty, LeaderTerm, Replica};
+use tribune_raft::{LeaderDuty, LeaderTerm, Replica, ServerInfo};
 
 use crate::config::settings::Settings;
 use crate::identity::hosts::reaping::reap_hosts;
@@ -59,13 +57,12 @@ pub(crate) use datacenter_links::{LinkHistory, log_primary_disagreements};
 
 use autopilot::AutopilotLoop;
 use certified_servers::CertifiedServers;
-use gossip_quorum::GossipQuorum;
 use inherited_departures::InheritedDepartures;
-use mass_failure_guard::{GuardState, MassFailureGuard};
+use mass_failure_guard::MassFailureGuard;
 use member_restriction::MemberRestriction;
 pub(crate) use member_restriction::share_registered_addresses;
+use member_round::{MemberFacts, MemberRound, MemberTrackers, NextMemberRound};
 use node_batches::propose_by_node;
-use restored_nodes::RestoredNodes;
 
 /// Interval between rounds when nothing changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
@@ -78,9 +75,6 @@ const SYNC_REQUESTS_MAX: usize = 32;
 
 /// Interval at which they are asked again. A request can be lost, or the agent can sync with servers that are outdated.
 const SYNC_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Maximum number of members that one round asks whether they have returned. Each response lists all members.
-const RETURN_QUESTIONS_MAX: usize = 8;
 
 /// The leader's periodic reconciliation.
 pub(crate) struct LeaderLoop {
@@ -151,78 +145,50 @@ impl LeaderLoop {
 
     async fn watch_members(&self, term: &LeaderTerm) {
         let mut changes = self.pool.changes();
-        let mut quorum = GossipQuorum::default();
-        let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
-        let mut restriction = MemberRestriction::new(self.autopilot.requires_enrollment);
-        let mut unsynced = UnsyncedAgents::default();
-        let mut departures = SeenDepartures::default();
-        let mut holders = FailedHolders::default();
-        let elected = Instant::now();
+        let restriction = self.has_access_control.then(|| MemberRestriction::new(self.autopilot.requires_enrollment));
+        let mut trackers =
+            MemberTrackers::new(self.restored_node_timeout, restriction, self.inherited.clone(), Instant::now());
         loop {
             changes.borrow_and_update();
             let suspicions = self.pool.suspicions();
             let gossiped = self.certified_servers.trusted_members();
-            let guard = self.autopilot.mass_failure_guard.update(&gossiped, &suspicions, Instant::now());
-            let mut members = self.catalog_members(&gossiped);
-            let lags = sync_lags(&gossiped);
-            record_stalled(lags.values().filter(|lag| **lag == SyncLag::Stalled).count());
-            let unknown_nodes = self.unknown_node_policy(&mut quorum, &members, &guard);
+            let facts = self.observe_members(&gossiped, &suspicions);
             let state = self.replica.state();
-            let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-            restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
-            let is_rejoining = quorum.awaits_rejoins(Instant::now());
-            if quorum.has_majority() && !is_rejoining {
-                // During a mass failure, the members that this server has never seen may be part of it.
-                if guard == GuardState::Off {
-                    fail_missing_nodes(&mut members, unknown_nodes, state.view(&self.authority));
-                }
-                self.propose_commands(term, mark_missing_nodes(&members, state.view(&self.authority))).await;
-            }
-            let mut doubted = self.inherited.doubt(&mut members, state.view(&self.authority), elected);
-            doubted.truncate(RETURN_QUESTIONS_MAX);
-            // This precedes the restriction, which hides the departure of a member whose node is already gone.
-            for node in departures.fail_unmonitored(&mut members, state.view(&self.authority)) {
-                debug!(%node, "removing a node whose agent left before it had a liveness check");
-            }
-            if self.has_access_control {
-                let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
-                restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));
-            }
-            self.propose_commands(term, restored_nodes.retire_servers(state.view(&self.authority))).await;
-            let withheld = unsynced.withhold(&mut members, &lags, state.view(&self.authority), elected.elapsed());
-            match withheld {
-                Ok(commands) => self.propose_commands(term, commands).await,
-                Err(error) => {
-                    warn!(%error, "failed to take instances out of service whose agents cannot deliver check results")
-                }
-            }
-            self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
-            match holders.keep_locks(&mut members, state.view(&self.authority), elected.elapsed()) {
-                Ok(commands) => self.propose_commands(term, commands).await,
-                Err(error) => warn!(%error, "failed to take a failed host with locks out of service"),
-            }
+            let mut round = trackers.start_round(facts, state.view(&self.authority), Instant::now());
+            self.propose_round(term, &mut round, &state).await;
 
-            let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
+            let seen = state.index();
             let unregistered = unregistered_hosts(&gossiped, &state);
             // Do not hold on to an old state while idle.
             drop(state);
             let requests = unregistered.iter().map(|member| self.pool.request_catalog_sync(member));
-            let questions = async { tokio::join!(join_all(requests), self.pool.join(&doubted)) };
+            let doubted = round.doubted();
+            let questions = async { tokio::join!(join_all(requests), self.pool.join(doubted)) };
             let ((), _unanswered) = tokio::join!(sleep(ROUND_PAUSE), timeout(ROUND_PAUSE, questions));
 
-            // The guard, the grace periods of agents and the first seconds of a quorum end on a timer, without an event.
-            let is_in_grace = !lags.is_empty() || holders.is_waiting() || !doubted.is_empty();
-            if guard != GuardState::Off || is_in_grace || is_rejoining || restriction.awaits_raft_address() {
+            if round.next_round(Instant::now()) == NextMemberRound::AfterPause {
                 continue;
             }
 
             tokio::select! {
-                () = self.wait_for_change(&members, seen) => {}
+                () = self.wait_for_change(round.members(), seen) => {}
                 () = sleep(SYNC_REQUEST_INTERVAL), if !unregistered.is_empty() => {}
                 () = self.certified_servers.newly_certified.notified() => {}
                 changed = changes.changed() => if changed.is_err() { return std::future::pending().await },
             }
         }
+    }
+
+    /// Collects the inputs of a round, and updates the mass-failure guard and the gauge of stalled agents.
+    fn observe_members(&self, gossiped: &[GossipMember], suspicions: &Suspicions) -> MemberFacts {
+        let guard = self.autopilot.mass_failure_guard.update(gossiped, suspicions, Instant::now());
+        let members = self.catalog_members(gossiped);
+        let lags = sync_lags(gossiped);
+        record_stalled(lags.values().filter(|lag| **lag == SyncLag::Stalled).count());
+        let cluster = self.replica.cluster();
+        let voters = cluster.servers.iter().filter(|it| it.voter).map(|it| it.server.id.clone()).collect();
+        let unix_seconds = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        MemberFacts { members, lags, guard, voters, unix_seconds }
     }
 
     fn catalog_members(&self, gossiped: &[GossipMember]) -> Vec<Member> {
@@ -235,43 +201,21 @@ impl LeaderLoop {
         gossiped.iter().filter_map(|member| read(member).ok()).collect()
     }
 
-    fn unknown_node_policy(&self, quorum: &mut GossipQuorum, members: &[Member], guard: &GuardState) -> UnknownNodes {
-        let view = self.replica.cluster();
-        let voters = view.servers.iter().filter(|server| server.voter).map(|server| server.server.id.as_str());
-        let unknown_nodes = quorum.unknown_node_policy(members, voters, Instant::now());
-        match unknown_nodes {
-            UnknownNodes::Remove if *guard != GuardState::Off => UnknownNodes::FailReplaced,
-            verdict => verdict,
-        }
+    fn raft_servers(&self) -> Vec<ServerInfo> {
+        self.replica.cluster().servers.into_iter().map(|it| it.server).collect()
     }
 
-    /// Exempts the members that the guard keeps from being marked as failed; returns the commands that record this.
-    fn apply_guard(&self, guard: &GuardState, members: &mut [Member], state: &State) -> Vec<Command> {
-        let (GuardState::Deciding(failure) | GuardState::Engaged(failure)) = guard else { return Vec::new() };
-        match failure.keep_last_instances(members, state.view(&self.authority)) {
-            Ok(commands) if matches!(guard, GuardState::Engaged(_)) => return commands,
-            Ok(_) => {}
-            Err(error) => warn!(%error, "failed to apply the mass-failure guard"),
+    /// Proposes the batches of a round, one after another.
+    async fn propose_round(&self, term: &LeaderTerm, round: &mut MemberRound<'_>, state: &State) {
+        let view = state.view(&self.authority);
+        while let Some(commands) = round.next_batch(view, || self.raft_servers(), Instant::now()) {
+            self.propose_commands(term, commands).await;
         }
-        Vec::new()
-    }
 
-    /// Reconciles the catalog with the members once; returns the index of the state that was compared.
-    async fn reconcile_once(
-        &self,
-        term: &LeaderTerm,
-        members: &[Member],
-        unknown_nodes: UnknownNodes,
-        state: &State,
-    ) -> Index {
         let started = Instant::now();
-        let seen = state.index();
-        match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
-            Ok(commands) => self.propose_commands(term, commands).await,
-            Err(error) => warn!(%error, "failed to map a gossip member to a catalog node"),
-        }
+        let commands = round.reconcile(view);
+        self.propose_commands(term, commands).await;
         metrics::histogram!("leader.reconcile").record(started.elapsed().as_secs_f64() * 1e3);
-        seen
     }
 
     async fn propose_commands(&self, term: &LeaderTerm, commands: Vec<Command>) {

@@ -56,7 +56,13 @@ impl InheritedDepartures {
 
     /// Marks the members that may have returned before this server was `elected` as [`Liveness::Unconfirmed`], and
     /// returns their gossip addresses.
-    pub(super) fn doubt(&self, members: &mut [Member], view: View<'_>, elected: Instant) -> Vec<SocketAddr> {
+    pub(super) fn doubt(
+        &self,
+        members: &mut [Member],
+        view: View<'_>,
+        elected: Instant,
+        now: Instant,
+    ) -> Vec<SocketAddr> {
         let departures = self.0.lock();
         let mut addresses = Vec::new();
         for member in members.iter_mut().filter(|it| matches!(it.liveness, Liveness::Left | Liveness::Failed)) {
@@ -65,7 +71,7 @@ impl InheritedDepartures {
             let is_in_service =
                 node.node().value.id == member.node.id && !node.checks().any(|it| is_failed_host(it.check));
             let timeout = if last_arrival(&node) > departure.index { CONFIRMATION_TIMEOUT } else { QUESTION_TIMEOUT };
-            if is_in_service && departure.since <= elected && elected.elapsed() < timeout {
+            if is_in_service && departure.since <= elected && now.duration_since(elected) < timeout {
                 debug!(node = %member.node.name, "keeping a node whose return this server may have missed");
                 member.liveness = Liveness::Unconfirmed;
                 addresses.push(departure.address);
@@ -141,7 +147,8 @@ mod tests {
         }
 
         let elected = Instant::now();
-        while !departures.doubt(&mut [member(liveness)], state.view(&Authority::Unrestricted), elected).is_empty() {
+        let view = state.view(&Authority::Unrestricted);
+        while !departures.doubt(&mut [member(liveness)], view, elected, Instant::now()).is_empty() {
             sleep(Duration::from_secs(1)).await;
         }
         elected.elapsed().as_secs()
@@ -165,6 +172,7 @@ mod tests {
         departures.observe([gossiped(MemberStatus::Left)].iter(), state.index());
         // The leader's own write was under way.
         reconcile(&mut state, Liveness::Alive);
-        assert_eq!(departures.doubt(&mut [member(Liveness::Left)], state.view(&Authority::Unrestricted), elected), []);
+        let view = state.view(&Authority::Unrestricted);
+        assert_eq!(departures.doubt(&mut [member(Liveness::Left)], view, elected, Instant::now()), []);
     }
 }

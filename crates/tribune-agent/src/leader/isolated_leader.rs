@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
-use tribune_core::membership::Liveness;
+use tribune_core::membership::{Liveness, UnknownNodes, reconcile_members};
 use tribune_core::{CallError, DatacenterName, NodeName};
 use tribune_gossip::{Config as GossipConfig, GossipTransport};
 use tribune_raft::simulated_network::SimulatedNetwork;

@@ -40,8 +40,8 @@ impl MemberRestriction {
         servers: &[ServerInfo],
         unknown: UnknownNodes,
         view: View<'_>,
+        now: Instant,
     ) {
-        let now = Instant::now();
         let before = std::mem::take(&mut self.unverified_servers);
         let mut count = 0;
         for member in members.iter_mut().filter(|member| !servers.iter().any(|server| is_server(member, server))) {
@@ -74,8 +74,8 @@ impl MemberRestriction {
     }
 
     /// Whether a server may just have moved. No event signals the change of its Raft address.
-    pub(super) fn awaits_raft_address(&self) -> bool {
-        self.unverified_servers.values().any(|since| since.elapsed() < RAFT_ADDRESS_TIMEOUT)
+    pub(super) fn awaits_raft_address(&self, now: Instant) -> bool {
+        self.unverified_servers.values().any(|since| now.duration_since(*since) < RAFT_ADDRESS_TIMEOUT)
     }
 }
 
