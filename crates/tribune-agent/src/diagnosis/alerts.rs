@@ -14,6 +14,7 @@ mod causes;
 pub(crate) mod channel;
 mod chat_text;
 mod debounce;
+mod delivery;
 mod key;
 mod lost_services;
 mod message;
@@ -33,10 +34,10 @@ use tribune_raft::Replica;
 use tribune_rpc_server::ServerResolver;
 
 use super::facts::FactReader;
-use crate::config::settings::AlertFormat;
 use crate::takeover_status::TakeoverStatus;
 use causes::{find_causes, was_removed};
 use channel::AlertChannel;
+use delivery::{AlertDelivery, AlertDeliveryPhase, FirstLeader};
 use lost_services::LostServices;
 use message::{MessageOrigin, OutgoingAlert};
 use outbox::{AlertOutbox, FAILURE_PAUSE};
@@ -49,8 +50,6 @@ const ROUND_PAUSE: Duration = Duration::from_secs(2);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a starting server looks for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often Alertmanager gets the firing alerts again. It forgets them when it restarts.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The service that posts a server's alerts.
 pub(crate) struct Alerts {
@@ -69,11 +68,11 @@ struct AlertSender<'a> {
     webhook: &'a AlertWebhook,
     origin: MessageOrigin,
     tracker: AlertTracker,
+    delivery: AlertDelivery,
     outbox: AlertOutbox,
     lost_services: LostServices,
     /// The diagnosis of the last round, or `None` if this server must not post.
     status: Option<ClusterStatus>,
-    repeat_at: Instant,
     request: Option<PendingPost<'a>>,
 }
 
@@ -95,33 +94,39 @@ impl Alerts {
             replica,
             webhook: &webhook,
             tracker: AlertTracker::new(origin.datacenter.clone(), origin.format, now),
+            delivery: AlertDelivery::new(origin.format, now),
             origin,
             outbox: AlertOutbox::new(now),
             lost_services: LostServices::new(now),
             status: None,
-            repeat_at: now,
             request: None,
         };
-        let mut has_seen_leader = false;
         loop {
-            let next_round = Instant::now() + ROUND_PAUSE;
-            if has_seen_leader {
-                sender.post_until(next_round).await;
-            } else {
-                tokio::select! {
-                    () = sender.post_until(next_round) => {}
-                    () = wait_for_leader(replica) => has_seen_leader = true,
-                }
-                if has_seen_leader && has_ended_outage(replica) {
-                    sender.tracker.assume_lost_quorum();
-                }
-            }
+            sender.post_until_next_round().await;
             sender.run_round().await;
         }
     }
 }
 
 impl AlertSender<'_> {
+    async fn post_until_next_round(&mut self) {
+        let replica = self.replica;
+        let next_round = Instant::now() + ROUND_PAUSE;
+        match self.delivery.phase() {
+            AlertDeliveryPhase::Ready => self.post_until(next_round).await,
+            AlertDeliveryPhase::AwaitingLeader => {
+                tokio::select! {
+                    () = self.post_until(next_round) => return,
+                    () = wait_for_leader(replica) => {}
+                }
+                let has_ended_outage = self.delivery.note_first_leader(first_leader(replica));
+                if has_ended_outage {
+                    self.tracker.assume_lost_quorum();
+                }
+            }
+        }
+    }
+
     async fn run_round(&mut self) {
         let replica = self.replica;
         self.status = None;
@@ -143,9 +148,8 @@ impl AlertSender<'_> {
         let findings = find_causes(&status, &state, &self.lost_services, &self.service.resolver, now).await;
         self.tracker.start_round(role, replica.state().alerts(), now);
         self.tracker.observe(&findings, now);
-        if self.origin.format == AlertFormat::Alertmanager && now >= self.repeat_at {
+        if self.delivery.take_repetition(now) {
             self.tracker.repeat_posted();
-            self.repeat_at = now + REPEAT_INTERVAL;
         }
         self.status = Some(status);
         self.save().await;
@@ -229,13 +233,16 @@ async fn wait_for_leader(replica: &Replica) {
     }
 }
 
-/// Returns whether the first leader since this server started is itself, although there are or were other servers. The
-/// datacenter then had no leader when it started.
-fn has_ended_outage(replica: &Replica) -> bool {
+/// Returns which server is the first leader since this one started. Call it as soon as there is one.
+fn first_leader(replica: &Replica) -> FirstLeader {
     let cluster = replica.cluster();
     let enrolled = replica.state().acl().hosts().filter(|host| host.is_server).count();
     // In a rolling restart, the previous leader may have handed over between two polls.
-    cluster.is_leader && !replica.has_followed_leader() && cluster.servers.len().max(enrolled) > 1
+    if cluster.is_leader && !replica.has_followed_leader() {
+        FirstLeader::Own { server_count: cluster.servers.len().max(enrolled) }
+    } else {
+        FirstLeader::Other
+    }
 }
 
 /// Returns `None` while this server catches up, because it would act on outdated alerts.
