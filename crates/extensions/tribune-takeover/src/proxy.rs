@@ -1,6 +1,8 @@
 //! Routes client requests to the registry in charge, and serves `/v1/tribune/takeover`.
 
-use std::pin::pin;
+mod proxied_request;
+
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,6 +12,7 @@ use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
 use http::{Extensions, Method, StatusCode, Uri};
 use serde::Serialize;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 use tribune_api::QueryParameters;
@@ -20,8 +23,8 @@ use tribune_core::Authority;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
 
+use self::proxied_request::ProxiedRequest;
 use crate::consul_api::{request_token, set_token};
-use crate::gate::is_read;
 use crate::idle_copy::idle_refusal;
 use crate::messages::{LeaderCall, LeaderReply};
 use crate::participant::TakeoverParticipant;
@@ -100,74 +103,116 @@ impl TakeoverParticipant {
             return (StatusCode::BAD_REQUEST, error.message).into_response();
         }
 
-        let send = |registry, request| {
-            let serve = &serve;
-            async move {
-                match registry {
-                    ActiveRegistry::Tribune => serve(request).await,
-                    ActiveRegistry::Consul => self.proxy(request).await,
-                }
-            }
-        };
-        let (mut head, mut body) = request.into_parts();
-        if !is_read(&head.method) {
-            let is_restore = ApiRoute::of_parts(&head.extensions, &head.uri).kind == RouteKind::Snapshot;
-            if !is_restore {
-                body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
-                    Ok(bytes) => bytes.into(),
-                    Err(error) => return (error.status(), error.to_string()).into_response(),
-                };
-            }
-            let (registry, _admitted) = tokio::select! {
-                biased;
-                admitted = timeout(HOLD_TIMEOUT, self.gate.admit_write()) => match admitted {
-                    Ok((registry, admitted)) => (registry, Some(admitted)),
-                    Err(_) => return held_too_long(),
-                },
-                () = self.until_backup_is_awaited(), if is_restore => (ActiveRegistry::Tribune, None),
-            };
-            if is_restore && registry == ActiveRegistry::Consul {
-                return (StatusCode::CONFLICT, NO_RESTORE).into_response();
-            }
-            return send(registry, Request::from_parts(head, body)).await;
+        let (head, body) = request.into_parts();
+        match ProxiedRequest::of(&head) {
+            ProxiedRequest::Read => self.route_read(head, &serve).await,
+            ProxiedRequest::EventList => self.route_event_list(head, &serve).await,
+            ProxiedRequest::Write => self.route_write(head, body, &serve).await,
+            ProxiedRequest::Restore => self.route_restore(head, body, &serve).await,
         }
+    }
 
-        let lists_events = head.method == Method::GET && routed_path(head.uri.path()) == "/v1/event/list";
-        if lists_events {
-            head.headers.remove(ACCEPT_ENCODING);
-        }
+    async fn route_read<F>(&self, mut head: Parts, serve: &impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
         loop {
             let route = self.route();
             let is_consul_paused = route.paused && route.registry == ActiveRegistry::Consul;
-            if is_consul_paused
-                && !lists_events
-                && let Some(response) = Box::pin(self.read_in_pause(&head)).await
-            {
+            if is_consul_paused && let Some(response) = Box::pin(self.read_in_pause(&head)).await {
                 return response;
             }
             let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
             else {
                 return held_too_long();
             };
-            if lists_events && registry == ActiveRegistry::Tribune {
+            let read = pin!(self.send_to_registry(registry, Request::from_parts(head.clone(), Body::empty()), serve));
+            if let Some(response) = unless_rerouted(&mut routes, read).await {
+                return response;
+            }
+            head.uri = without_wait(&head.uri);
+        }
+    }
+
+    async fn route_event_list<F>(&self, mut head: Parts, serve: &impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        // Consul's list is parsed here, so it must not be compressed.
+        head.headers.remove(ACCEPT_ENCODING);
+        loop {
+            let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
+            else {
+                return held_too_long();
+            };
+            if registry == ActiveRegistry::Tribune {
                 let mut listing = Request::from_parts(head.clone(), Body::empty());
                 *listing.uri_mut() = without_wait(&head.uri);
                 self.old_events.spawn_read(self.config.consul.clone(), listing, routes.clone());
             }
             let sent = head.clone();
             let read = pin!(async {
-                let response = send(registry, Request::from_parts(sent, Body::empty())).await;
-                if lists_events && registry == ActiveRegistry::Consul {
-                    return Box::pin(self.old_events.hide(response)).await;
+                let response = self.send_to_registry(registry, Request::from_parts(sent, Body::empty()), serve).await;
+                match registry {
+                    ActiveRegistry::Tribune => response,
+                    ActiveRegistry::Consul => Box::pin(self.old_events.hide(response)).await,
                 }
-                response
             });
-            // A response that arrives during a pause could show a change that the copy does not have.
-            tokio::select! {
-                biased;
-                _ = routes.changed() => head.uri = without_wait(&head.uri),
-                response = read => return response,
+            if let Some(response) = unless_rerouted(&mut routes, read).await {
+                return response;
             }
+            head.uri = without_wait(&head.uri);
+        }
+    }
+
+    async fn route_write<F>(&self, head: Parts, body: Body, serve: &impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let body: Body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
+            Ok(bytes) => bytes.into(),
+            Err(error) => return (error.status(), error.to_string()).into_response(),
+        };
+        let Ok((registry, _admitted)) = timeout(HOLD_TIMEOUT, self.gate.admit_write()).await else {
+            return held_too_long();
+        };
+        self.send_to_registry(registry, Request::from_parts(head, body), serve).await
+    }
+
+    async fn route_restore<F>(&self, head: Parts, body: Body, serve: &impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let (registry, _admitted) = tokio::select! {
+            biased;
+            admitted = timeout(HOLD_TIMEOUT, self.gate.admit_write()) => match admitted {
+                Ok((registry, admitted)) => (registry, Some(admitted)),
+                Err(_) => return held_too_long(),
+            },
+            // Only a backup records which registry is in charge, so holding its restore would never end.
+            () = self.until_backup_is_awaited() => (ActiveRegistry::Tribune, None),
+        };
+        match registry {
+            ActiveRegistry::Tribune => serve(Request::from_parts(head, body)).await,
+            ActiveRegistry::Consul => {
+                debug!("refusing to restore a snapshot because Consul is in charge");
+                (StatusCode::CONFLICT, NO_RESTORE).into_response()
+            }
+        }
+    }
+
+    async fn send_to_registry<F>(
+        &self,
+        registry: ActiveRegistry,
+        request: Request,
+        serve: &impl Fn(Request) -> F,
+    ) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        match registry {
+            ActiveRegistry::Tribune => serve(request).await,
+            ActiveRegistry::Consul => self.proxy(request).await,
         }
     }
 
@@ -242,6 +287,22 @@ impl TakeoverParticipant {
     }
 }
 
+/// Awaits `read`, or returns `None` if the route changes first. A response that arrives during a pause could show a
+/// change that the copy does not have.
+async fn unless_rerouted<F>(routes: &mut watch::Receiver<TakeoverRoute>, read: Pin<&mut F>) -> Option<Response>
+where
+    F: Future<Output = Response>,
+{
+    tokio::select! {
+        biased;
+        _ = routes.changed() => {
+            debug!("repeating a read because the route of the takeover has changed");
+            None
+        }
+        response = read => Some(response),
+    }
+}
+
 /// Returns whether another datacenter has sent rules in place of a token. Such a request would be anonymous in Consul.
 fn is_delegated(extensions: &Extensions) -> bool {
     extensions.get::<Authority>().is_some_and(Authority::is_delegated)
@@ -263,6 +324,7 @@ fn is_wait_parameter(pair: &str) -> bool {
 }
 
 fn held_too_long() -> Response {
+    debug!(timeout = ?HOLD_TIMEOUT, "refusing a held request because the pause of the takeover has not ended");
     let text = "the request was not sent: a takeover is in progress, and this agent has not learned its outcome. \
                 Look at its log, and check the quorum of Tribune's servers and its connection to them";
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
