@@ -72,6 +72,22 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         };
     }
 
+    let mut text = verdict_line(status, problems, now, style);
+    text.push_str(&problem_lines(status, problems, style));
+    text.push_str(&server_lines(status, now, style));
+    text.push_str(&datacenter_lines(status, now, style));
+    text.push_str(&stored_data_lines(status, now, style));
+    text.push_str(&enrollment_lines(status));
+    text.push_str(&takeover_lines(status));
+    text.push_str(&alert_line(status));
+    text.push_str(&protocol_lines(status, style));
+    text.push_str(&external_check_lines(status));
+    text.push_str(&critical_check_lines(&status.critical_checks, now, style));
+    text.push_str(&maintenance_lines(&status.maintenance, now, style));
+    text
+}
+
+fn verdict_line(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let faults = problems.iter().filter(|problem| problem.is_critical()).count();
     let has_unreachable = problems.iter().any(|problem| problem.kind == ProblemKind::NodesUnreachable);
@@ -87,18 +103,27 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         1 => style.colored(RED, &format!("{name}: 1 problem")),
         count => style.colored(RED, &format!("{name}: {count} problems")),
     };
-    let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
+    format!("{verdict} at {clock}, as seen from {}\n", status.node)
+}
+
+/// Renders each problem with its next step.
+fn problem_lines(status: &ClusterStatus, problems: &[Problem], style: ReportStyle) -> String {
+    let mut text = String::new();
     for problem in problems {
         let (color, label) = if problem.is_critical() { (RED, "") } else { (YELLOW, "Warning: ") };
         let what = style.colored(color, &paragraph(MARK, &format!("{label}{}", problem.what), style));
         text.push_str(&format!("\n{what}\n{}\n", paragraph("  ", &problem.next, style)));
     }
 
-    if status.is_remote && faults > 0 {
+    if status.is_remote && problems.iter().any(|problem| problem.is_critical()) {
         let note = format!("Run the suggested commands against an agent of {}.", status.datacenter);
         text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
     }
+    text
+}
 
+fn server_lines(status: &ClusterStatus, now: Timestamp, style: ReportStyle) -> String {
+    let mut text = String::new();
     let mut servers = server_rows(&status.servers, now);
     if status.is_remote {
         // Only gossip carries the expiry of each server's certificate.
@@ -112,24 +137,38 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         let note = format!("Note: Raft was not checked. For that, run this against an agent of {name}.");
         text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
     }
+    text
+}
+
+fn datacenter_lines(status: &ClusterStatus, now: Timestamp, style: ReportStyle) -> String {
     match status.datacenters.as_deref() {
-        None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {STATUS_UNSUPPORTED}"), style))),
+        None => format!("\n{}\n", paragraph("  ", &format!("Note: {STATUS_UNSUPPORTED}"), style)),
         // The request failed, which is among the problems.
-        Some([]) => {}
+        Some([]) => String::new(),
         Some(datacenters) => {
-            text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns)));
+            let mut text = style.table(&datacenter_rows(datacenters, now, style.columns));
             if !status.has_leader && !status.is_remote && !status.servers.iter().any(|server| server.is_alive) {
                 text.push_str("  This table may be out of date, because no server is known to be running.\n");
             }
+            text
         }
     }
+}
 
+/// Renders the copies from other datacenters, the size of the state, and the last backup.
+fn stored_data_lines(status: &ClusterStatus, now: Timestamp, style: ReportStyle) -> String {
+    let mut text = String::new();
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     text.push_str(&kv_copy_lines(status, style));
     text.extend(status.quota.as_ref().map(|quota| quota_line(quota, style)));
     if !status.is_rehearsal() {
         text.extend(status.backup.as_ref().map(backup_line));
     }
+    text
+}
+
+fn enrollment_lines(status: &ClusterStatus) -> String {
+    let mut text = String::new();
     let sudo = sudo_prefix();
     if let Some(count @ 1..) = status.enrolled_hosts {
         text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: {sudo}tribune invite hosts\n"));
@@ -137,38 +176,25 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     if let Some(count @ 1..) = status.open_invitations {
         text.push_str(&format!("\n  Open invitations: {count}. To see them: {sudo}tribune invite list\n"));
     }
+    text
+}
+
+fn takeover_lines(status: &ClusterStatus) -> String {
+    let mut text = String::new();
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. Next: tribune takeover finish (or undo)\n");
     }
     for (datacenter, route) in &status.takeover_routes {
         text.push_str(&format!("\n  Takeover: {datacenter} is reached through {route}\n"));
     }
-    if let Some(open) = status.alerts.as_ref().and_then(|alerts| alerts.open) {
-        text.push_str(&format!("\n  Alerts: {open} open. To test the webhook: {sudo}tribune alerts test\n"));
-    }
-    text.push_str(&protocol_lines(status, style));
-    for (leader, findings) in &status.findings {
-        for finding in findings {
-            if let AgentFinding::ExternalChecksRun { count } = finding {
-                text.push_str(&format!("\n  External checks: {count}, run by {leader}\n"));
-            }
-        }
-    }
-    let checks = select_checks(&status.critical_checks);
-    if !checks.is_empty() {
-        text.push_str(&format!("\n{}\n", style.colored(BOLD, "  Critical checks")));
-        text.extend(checks.iter().map(|check| check_lines(check, now, style)));
-    }
-    if let more @ 1.. = status.critical_checks.len() - checks.len() {
-        text.push_str(&format!("  … and {more} more: tribune watch -type=checks -state=critical\n"));
-    }
-    if !status.maintenance.is_empty() {
-        text.push_str(&style.table(&maintenance_rows(&status.maintenance, now)));
-    }
-    if let Some(more @ 1..) = status.maintenance.len().checked_sub(CHECKS_MAX) {
-        text.push_str(&format!("  … and {more} more: tribune status -format=json\n"));
-    }
     text
+}
+
+fn alert_line(status: &ClusterStatus) -> String {
+    match status.alerts.as_ref().and_then(|alerts| alerts.open) {
+        Some(open) => format!("\n  Alerts: {open} open. To test the webhook: {}tribune alerts test\n", sudo_prefix()),
+        None => String::new(),
+    }
 }
 
 /// Renders how the queried agent serves DNS, xDS and Nacos.
@@ -184,6 +210,42 @@ fn protocol_lines(status: &ClusterStatus, style: ReportStyle) -> String {
         let line =
             format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
         text.push_str(&format!("\n{line}\n"));
+    }
+    text
+}
+
+fn external_check_lines(status: &ClusterStatus) -> String {
+    let mut text = String::new();
+    for (leader, findings) in &status.findings {
+        for finding in findings {
+            if let AgentFinding::ExternalChecksRun { count } = finding {
+                text.push_str(&format!("\n  External checks: {count}, run by {leader}\n"));
+            }
+        }
+    }
+    text
+}
+
+fn critical_check_lines(all: &[CriticalCheck], now: Timestamp, style: ReportStyle) -> String {
+    let mut text = String::new();
+    let checks = select_checks(all);
+    if !checks.is_empty() {
+        text.push_str(&format!("\n{}\n", style.colored(BOLD, "  Critical checks")));
+        text.extend(checks.iter().map(|check| check_lines(check, now, style)));
+    }
+    if let more @ 1.. = all.len() - checks.len() {
+        text.push_str(&format!("  … and {more} more: tribune watch -type=checks -state=critical\n"));
+    }
+    text
+}
+
+fn maintenance_lines(all: &[MaintenanceStatus], now: Timestamp, style: ReportStyle) -> String {
+    let mut text = String::new();
+    if !all.is_empty() {
+        text.push_str(&style.table(&maintenance_rows(all, now)));
+    }
+    if let Some(more @ 1..) = all.len().checked_sub(CHECKS_MAX) {
+        text.push_str(&format!("  … and {more} more: tribune status -format=json\n"));
     }
     text
 }
@@ -331,10 +393,7 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
 /// Truncates text to `width` and removes control characters, because check output is untrusted.
 fn fit(text: &str, width: usize) -> String {
     let shown: Vec<char> = text.chars().filter(|character| !character.is_control()).collect();
-    match shown.len() > width {
-        true => shown[..width - 1].iter().chain(&['…']).collect(),
-        false => shown.into_iter().collect(),
-    }
+    if shown.len() > width { shown[..width - 1].iter().chain(&['…']).collect() } else { shown.into_iter().collect() }
 }
 
 /// Wraps text into an indented paragraph that starts with `mark`.
