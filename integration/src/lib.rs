@@ -54,7 +54,7 @@ pub use namespace::Network;
 pub use node::{NodeSettings, Ready, TestNode, merge_json};
 pub use pki::{CertificateAuthority, CertificateFiles, sign_for_itself};
 pub use program::{Program, end_program, request_shutdown};
-pub use raw_connection::{HttpVersion, RawConnection};
+pub use raw_connection::{HttpVersion, PolledResponses, RawConnection};
 pub use scenario::{EntryPointMatrix, Scenario};
 pub use shifted_clock::ShiftedClock;
 pub use slow_cluster::SlowCluster;

@@ -30,6 +30,22 @@ pub enum HttpVersion {
     Http2,
 }
 
+/// The progress of the responses on a [`RawConnection`].
+#[derive(Debug, Clone, Copy)]
+pub struct PolledResponses {
+    /// The number of responses that have begun to arrive.
+    pub count: usize,
+    /// Whether the server has closed the connection.
+    pub is_closed: bool,
+}
+
+impl PolledResponses {
+    /// Returns whether the server has neither responded nor closed the connection.
+    pub fn is_pending(self) -> bool {
+        self.count == 0 && !self.is_closed
+    }
+}
+
 /// A connection whose writes never fail, because a server may stop reading or close it at any time.
 pub struct RawConnection {
     stream: TcpStream,
@@ -95,12 +111,12 @@ impl RawConnection {
     }
 
     /// Returns how many responses have begun to arrive, and whether the server has closed the connection. Does not wait.
-    pub fn poll_responses(&mut self) -> (usize, bool) {
+    pub fn poll_responses(&mut self) -> PolledResponses {
         let read = self.stream.set_nonblocking(true).and_then(|()| self.stream.read_to_end(&mut self.received));
         let is_closed = !read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         let _blocking = self.stream.set_nonblocking(false);
         if self.version == HttpVersion::Http1 {
-            return (usize::from(!self.received.is_empty()), is_closed);
+            return PolledResponses { count: usize::from(!self.received.is_empty()), is_closed };
         }
         let mut responses = 0;
         let mut rest = &self.received[..];
@@ -109,7 +125,7 @@ impl RawConnection {
             let length = u32::from_be_bytes([0, high, middle, low]) as usize;
             rest = rest.get(9 + length..).unwrap_or_default();
         }
-        (responses, is_closed)
+        PolledResponses { count: responses, is_closed }
     }
 
     /// Returns what [`Self::poll_responses`] has read. HTTP/2 compresses the headers, but not the bodies.

@@ -273,14 +273,20 @@ fn build_command_tree() -> clap::Command {
 mod tests {
     use super::*;
 
-    /// Returns every command whose help says that it lists or shows something, and whether it has `-format`.
-    fn find_listings(command: &clap::Command, path: &str) -> Vec<(String, bool)> {
+    struct CommandListing {
+        path: String,
+        has_format: bool,
+    }
+
+    /// Returns every command whose help says that it lists or shows something.
+    fn find_listings(command: &clap::Command, path: &str) -> Vec<CommandListing> {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let flags = || command.get_arguments();
         let mut texts = command.get_about().into_iter().chain(flags().filter_map(clap::Arg::get_help));
         let lists = texts.any(|text| format!(" {text}").to_lowercase().contains(" lists "));
         let is_listing = (lists || about.starts_with("Shows ")) && !command.is_subcommand_required_set();
-        let own = is_listing.then(|| (path.to_owned(), flags().any(|flag| flag.get_long() == Some("format"))));
+        let has_format = flags().any(|flag| flag.get_long() == Some("format"));
+        let own = is_listing.then(|| CommandListing { path: path.to_owned(), has_format });
         let below = command.get_subcommands().flat_map(|it| find_listings(it, &format!("{path} {}", it.get_name())));
         own.into_iter().chain(below).collect()
     }
@@ -288,8 +294,8 @@ mod tests {
     #[test]
     fn every_listing_can_print_json() {
         let listings = find_listings(&build_command_tree(), "tribune");
-        let (with_format, without): (Vec<_>, Vec<_>) = listings.into_iter().partition(|(_, has_format)| *has_format);
+        let without: Vec<_> = listings.iter().filter(|it| !it.has_format).map(|it| &it.path).collect();
         assert!(without.is_empty(), "{without:?}");
-        assert!(with_format.len() > 20, "only {} listings were found", with_format.len());
+        assert!(listings.len() > 20, "only {} listings were found", listings.len());
     }
 }

@@ -89,7 +89,10 @@ impl Bench {
         for figure in selected {
             let failover = figure == Figure::Failover;
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };
-            let instances = self.arguments.sizes.last().copied().filter(|_| figure == Figure::Install).unwrap_or(0);
+            let instances = match self.arguments.sizes.last() {
+                Some(&size) if figure == Figure::Install => size,
+                _ => 0,
+            };
             for round in 1..=rounds {
                 for (label, cluster) in &mut clusters {
                     self.progress.set_status(format!("{label}: {figure:?}, round {round} of {rounds}"));

@@ -28,22 +28,29 @@ enum CallOutcome {
 /// Our model as the other checker wants it: the unknown must be done too, but may be done without effect.
 struct ReferenceSpecification<M>(PhantomData<M>);
 
+#[derive(Debug, Clone)]
+struct ReferenceOperation<C> {
+    call: C,
+    /// Whether the caller has learned the outcome.
+    is_known: bool,
+}
+
 impl<M: Model> Specification for ReferenceSpecification<M>
 where
     M::State: Debug,
     M::Call: Clone + Debug,
 {
     type State = M::State;
-    type Operation = (M::Call, bool);
+    type Operation = ReferenceOperation<M::Call>;
 
     fn init() -> M::State {
         M::initial()
     }
 
-    fn apply((call, known): &Self::Operation, state: &M::State) -> (bool, M::State) {
+    fn apply(ReferenceOperation { call, is_known }: &Self::Operation, state: &M::State) -> (bool, M::State) {
         match M::apply(state, call) {
             Some(after) => (true, after),
-            None => (!known, state.clone()),
+            None => (!is_known, state.clone()),
         }
     }
 }
@@ -56,7 +63,7 @@ where
     let end = history.iter().flat_map(|event| [event.sent, event.completed.unwrap_or(0)]).max().unwrap_or(0) + 1;
     let mut actions = Vec::new();
     for (process, Event { call, sent, completed }) in history.iter().enumerate() {
-        let operation = (call.clone(), completed.is_some());
+        let operation = ReferenceOperation { call: call.clone(), is_known: completed.is_some() };
         actions.push((*sent, 0, process, Action::Call(operation.clone())));
         actions.push((completed.unwrap_or(end), 1, process, Action::Response(operation)));
     }

@@ -103,7 +103,10 @@ fn header(pattern: &str, value: &Value, captured: &mut Captured) -> Result<()> {
     // Numbers arrive as text in headers.
     let number = value.as_str().and_then(|text| text.parse::<u64>().ok()).map(Value::from);
     let wants_number = pattern.starts_with("<number") || pattern.starts_with("<above");
-    let value = number.filter(|_| wants_number).unwrap_or_else(|| value.clone());
+    let value = match number {
+        Some(number) if wants_number => number,
+        _ => value.clone(),
+    };
     matches(&Value::String(pattern.to_owned()), &value, captured)
 }
 

@@ -43,10 +43,12 @@ fn request_with_curl(
     let output = command.arg(format!("https://{to}{path}")).output().unwrap();
     let code = String::from_utf8_lossy(&output.stdout).into_owned();
     let text = format!("{code} {}", String::from_utf8_lossy(&output.stderr));
-    let result = match code.as_str() {
-        _ if !output.status.success() => AccessResult::Refused,
-        "401" | "403" => AccessResult::Forbidden,
-        _ => AccessResult::Allowed,
+    let result = if !output.status.success() {
+        AccessResult::Refused
+    } else if matches!(code.as_str(), "401" | "403") {
+        AccessResult::Forbidden
+    } else {
+        AccessResult::Allowed
     };
     (result, text)
 }

@@ -118,7 +118,8 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
         if moved {
             all.iter().try_for_each(|agent| cluster.move_to(*agent, Host::loopback())).unwrap();
         }
-        let join: Vec<_> = cluster.servers().filter(|_| moved).map(|server| lan(&cluster, server)).collect();
+        let join: Vec<_> =
+            if moved { cluster.servers().map(|server| lan(&cluster, server)).collect() } else { Vec::new() };
         for agent in &all {
             cluster.node_mut(*agent).configure(&json!({"retry_join": join})).unwrap();
             cluster.node_mut(*agent).relaunch().unwrap();

@@ -71,6 +71,9 @@ impl ConfigListeners {
                 Err(error) => failure = Some(error),
             }
         }
-        failure.filter(|_| changed.is_empty()).map_or(Ok(changed), Err)
+        match failure {
+            Some(error) if changed.is_empty() => Err(error),
+            _ => Ok(changed),
+        }
     }
 }

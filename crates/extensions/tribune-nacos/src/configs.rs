@@ -138,9 +138,10 @@ impl ConfigName {
         attributes: &ConfigAttributes,
     ) -> Result<(), Error> {
         let key = format!("{}{NACOS_ATTRIBUTES_SUFFIX}", self.key());
-        let replacement = match attributes.is_empty() {
-            true => json!({"Verb": "delete", "Key": key}),
-            false => json!({"Verb": "set", "Key": key, "Value": STANDARD.encode(json!(attributes).to_string())}),
+        let replacement = if attributes.is_empty() {
+            json!({"Verb": "delete", "Key": key})
+        } else {
+            json!({"Verb": "set", "Key": key, "Value": STANDARD.encode(json!(attributes).to_string())})
         };
         let body = json!([{"KV": operation}, {"KV": replacement}]).to_string();
         decode::<Value>(&api.write(Method::PUT, "/v1/txn", caller, body.into()).await?).map(drop)

@@ -202,7 +202,10 @@ impl ConsulApi {
         let response = response.map_err(|error| self.failure(&error, false))??;
         let index = response.headers().get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
         let is_read = [StatusCode::OK, StatusCode::NOT_FOUND].contains(&response.status());
-        index.filter(|_| is_read).ok_or_else(|| format!("Consul responded to GET {target} with {}", response.status()))
+        match index {
+            Some(index) if is_read => Ok(index),
+            _ => Err(format!("Consul responded to GET {target} with {}", response.status())),
+        }
     }
 
     fn failure(&self, error: &dyn std::error::Error, is_unsent: bool) -> ConsulFailure {

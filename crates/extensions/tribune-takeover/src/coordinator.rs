@@ -273,8 +273,10 @@ impl TakeoverCoordinator {
     ) -> BoxFuture<'_, impl Serialize + use<>> {
         Box::pin(async move {
             let is_own_name = self.is_own_name(&call, role, address);
+            if !self.is_leader() {
+                return LeaderReply::NotLeader;
+            }
             match call {
-                _ if !self.is_leader() => LeaderReply::NotLeader,
                 // A poll without a report is always answered, so that no agent misses an instruction.
                 LeaderCall::Poll { report: Some(_), .. } | LeaderCall::FindOutdated { .. } if !is_own_name => {
                     LeaderReply::Refused(403, "the caller cannot speak for this node".to_owned())
@@ -329,8 +331,11 @@ impl TakeoverCoordinator {
         let mut surveys = self.survey.subscribe();
         loop {
             let survey = *surveys.borrow_and_update();
-            let state = self.replica.confirmed_state().await.ok().filter(|_| self.is_leader())?.takeover();
-            let instruction = AgentInstruction { state, survey: survey.filter(|_| !state.is_paused) };
+            let state = match self.replica.confirmed_state().await {
+                Ok(confirmed) if self.is_leader() => confirmed.takeover(),
+                _ => return None,
+            };
+            let instruction = AgentInstruction { state, survey: if state.is_paused { None } else { survey } };
             if Some(instruction) != followed || timeout_at(deadline, surveys.changed()).await.is_err() {
                 return Some(instruction);
             }

@@ -32,7 +32,9 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
     let renewed: std::collections::BTreeSet<_> = imported.ttl_results.iter().map(|result| result.id.folded()).collect();
     read_files(&directory.join("checks"), |file, registered| {
         let Some(SavedCheck { spec, token }) = SavedCheck::decode(file)? else { return Ok(()) };
-        if let Some(ttl) = spec.definition.ttl.filter(|_| !renewed.contains(&spec.id.folded())) {
+        if let Some(ttl) = spec.definition.ttl
+            && !renewed.contains(&spec.id.folded())
+        {
             let id = spec.id.clone();
             let status = spec.status;
             let expires = registered.saturating_add(ttl);

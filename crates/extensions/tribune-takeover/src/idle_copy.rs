@@ -26,7 +26,10 @@ impl IdleCopyGuard {
             if refusal.is_some() && self.0.leader_status().known_leader {
                 let _ = self.0.read(ReadConsistency::Default).await;
             }
-            refusal.filter(|_| self.suspects_idle())
+            match refusal {
+                Some(refusal) if self.suspects_idle() => Some(refusal),
+                _ => None,
+            }
         })
     }
 

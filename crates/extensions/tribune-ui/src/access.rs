@@ -181,7 +181,7 @@ async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, b
     let body = html! {
         div.heading {
             h1 { "Access" }
-            @if let Some(label) = create.filter(|_| may_write) {
+            @if may_write && let Some(label) = create {
                 div.buttons { a.button.primary href=(request.link(&["access", section, NEW])) { (label) } }
             }
         }

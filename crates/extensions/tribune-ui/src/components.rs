@@ -132,11 +132,14 @@ impl StatusCounts {
 
     /// Returns the status of the service as a whole: critical if it is down, and warning if it is degraded.
     pub(crate) fn condition(self) -> Condition {
-        match self {
-            _ if self.critical > 0 && self.usable() == 0 => Condition::Critical,
-            _ if self.critical + self.warning > 0 => Condition::Warning,
-            _ if self.maintenance > 0 => Condition::Maintenance,
-            _ => Condition::Passing,
+        if self.critical > 0 && self.usable() == 0 {
+            Condition::Critical
+        } else if self.critical + self.warning > 0 {
+            Condition::Warning
+        } else if self.maintenance > 0 {
+            Condition::Maintenance
+        } else {
+            Condition::Passing
         }
     }
 

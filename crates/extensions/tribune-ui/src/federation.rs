@@ -131,10 +131,16 @@ impl DatacenterHealth<'_> {
 
     /// Returns the failure that keeps the present health of the services from being known, in a word or two.
     pub(crate) fn outage(&self) -> Option<&str> {
+        if self.link.is_cut_off() {
+            return Some("unreachable");
+        }
+        if self.own_freshness == DataFreshness::NoServers {
+            return Some("no connection");
+        }
+        if self.own_freshness == DataFreshness::NoLeader && self.is_own {
+            return Some("no leader");
+        }
         match &self.services {
-            _ if self.link.is_cut_off() => Some("unreachable"),
-            _ if self.own_freshness == DataFreshness::NoServers => Some("no connection"),
-            _ if self.own_freshness == DataFreshness::NoLeader && self.is_own => Some("no leader"),
             Err(failure) if !failure.is_late() && failure.status != StatusCode::FORBIDDEN => Some("unavailable"),
             _ if self.cache_age().is_some() => Some("not updating"),
             _ => None,
@@ -174,7 +180,8 @@ impl DatacenterHealth<'_> {
         if self.link.is_cut_off() {
             return None;
         }
-        let services = self.services().iter().map(|(_, counts)| counts.condition()).max().filter(|_| self.is_current());
+        let worst = self.services().iter().map(|(_, counts)| counts.condition()).max();
+        let services = if self.is_current() { worst } else { None };
         // Maintenance of a single instance says nothing about a datacenter.
         let services = services.map(|worst| if worst.is_failure() { worst } else { Condition::Passing });
         services.max((self.link.servers_alive < self.link.servers).then_some(Condition::Warning))
@@ -203,7 +210,10 @@ pub(crate) fn two_round_trips(link: &DatacenterBody) -> Duration {
 
 /// Formats the round-trip time to another datacenter, or returns an empty string.
 pub(crate) fn round_trip_text(link: &DatacenterBody) -> String {
-    match link.round_trip.filter(|_| !link.is_local()).map(|seconds| seconds * 1000.0) {
+    if link.is_local() {
+        return String::new();
+    }
+    match link.round_trip.map(|seconds| seconds * 1000.0) {
         None => String::new(),
         Some(millis) if millis < 10.0 => format!("{millis:.1} ms"),
         Some(millis) => format!("{millis:.0} ms"),

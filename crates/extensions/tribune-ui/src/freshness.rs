@@ -153,7 +153,7 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
     };
     let shows_health = matches!(content.tab, Tab::Overview | Tab::Services | Tab::Nodes | Tab::Servers);
     // Without a leader, even a response that was cached a moment ago has old data.
-    let age = content.age.filter(|_| context.freshness != DataFreshness::NoLeader);
+    let age = if context.freshness == DataFreshness::NoLeader { None } else { content.age };
 
     html! {
         div.notice.bad.outage role="status" {

@@ -72,10 +72,12 @@ impl HealthCheckExt for HealthCheck {
     }
 
     fn details(&self) -> &str {
-        match self.is_liveness() {
-            true => "",
-            false if self.is_maintenance() => maintenance_reason(&self.notes),
-            false => self.output.trim(),
+        if self.is_liveness() {
+            ""
+        } else if self.is_maintenance() {
+            maintenance_reason(&self.notes)
+        } else {
+            self.output.trim()
         }
     }
 

@@ -107,7 +107,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     const FILTERS: [&str; 7] = ["service", "node", "key", "prefix", "kind", "since", "author"];
     let chosen: Vec<_> = FILTERS.iter().filter_map(|name| Some((*name, request.query.get_non_empty(name)?))).collect();
     let older = request.query.get_non_empty("before");
-    if let Some(known) = request.known.as_deref().filter(|_| older.is_none()) {
+    if let Some(known) = request.known.as_deref()
+        && older.is_none()
+    {
         wait_for_change(&request.api, known, &chosen, FOLLOW_WAIT).await?;
     }
 

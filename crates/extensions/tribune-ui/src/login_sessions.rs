@@ -124,7 +124,9 @@ impl fmt::Debug for LoginSessions {
 fn evict_at_limit(sessions: &mut BTreeMap<LoginId, StoredLogin>, limit: usize, counts: impl Fn(&StoredLogin) -> bool) {
     let counted = sessions.iter().filter(|(_, session)| counts(session));
     let counted: Vec<_> = counted.map(|(id, session)| (session.expires, *id)).collect();
-    if let Some((_, id)) = counted.iter().min().filter(|_| counted.len() >= limit) {
+    if counted.len() >= limit
+        && let Some((_, id)) = counted.iter().min()
+    {
         sessions.remove(id);
     }
 }

@@ -83,14 +83,15 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let DecodedResponse { value: node, is_filtered, .. } = NodeDetails::load(request, target.node, None).await?;
     let affected: Vec<_> =
         node.instances.iter().filter(|it| target.id.is_empty() || it.service.id == target.id).collect();
-    let (resource, name) = match affected.first() {
-        _ if target.id.is_empty() => ("node", target.node),
-        Some(instance) => ("service", instance.service.service.as_str()),
-        None if is_filtered => {
-            let text = format!("your token sees no instance {}, but lacks service:read on some there", target.name());
-            return Err(ApiFailure::new(StatusCode::FORBIDDEN, text));
-        }
-        None => return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name()))),
+    let (resource, name) = if target.id.is_empty() {
+        ("node", target.node)
+    } else if let Some(instance) = affected.first() {
+        ("service", instance.service.service.as_str())
+    } else if is_filtered {
+        let text = format!("your token sees no instance {}, but lacks service:read on some there", target.name());
+        return Err(ApiFailure::new(StatusCode::FORBIDDEN, text));
+    } else {
+        return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name())));
     };
     request.api.require_write(resource, name).await?;
 

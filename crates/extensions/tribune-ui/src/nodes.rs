@@ -49,7 +49,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     });
 
     let mut lines: Vec<&NodeSummary> = nodes.iter().collect();
-    lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), problems.worst(node).map(weight))));
+    lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), problems.worst(node).map(CauseRank::of))));
     let unhealthy = lines.iter().take_while(|node| condition_of(node) != Condition::Passing).count();
     let failing = lines.iter().take_while(|node| condition_of(node).is_failure()).count();
     let has_cells = nodes.len() > LINES_MAX;
@@ -144,9 +144,17 @@ struct NodeProblems {
     since: FailingSince,
 }
 
-/// Ranks a check as the cause of a node's status: liveness before node checks before service checks.
-fn weight(check: &HealthCheck) -> (bool, bool) {
-    (check.is_liveness(), check.service_id.is_empty())
+/// The rank of a check as the cause of a node's status: liveness before node checks before service checks.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CauseRank {
+    is_liveness: bool,
+    is_node_check: bool,
+}
+
+impl CauseRank {
+    fn of(check: &HealthCheck) -> Self {
+        Self { is_liveness: check.is_liveness(), is_node_check: check.service_id.is_empty() }
+    }
 }
 
 impl NodeProblems {
@@ -161,7 +169,7 @@ impl NodeProblems {
 
     fn worst(&self, node: &NodeSummary) -> Option<&HealthCheck> {
         let causes = self.checks.get(&node.node)?.iter().filter(|check| check.condition() == condition_of(node));
-        causes.max_by_key(|check| weight(check))
+        causes.max_by_key(|check| CauseRank::of(check))
     }
 
     fn of(&self, request: &PageRequest, node: &NodeSummary) -> Markup {

@@ -134,9 +134,11 @@ impl PageRequest {
     pub(crate) fn link_elsewhere(&self, datacenter: &str) -> String {
         let below =
             self.path.strip_prefix(self.site.config.content_path.as_str()).and_then(|path| path.split_once('/'));
-        match below.filter(|_| !self.is_submission) {
-            Some((_, page)) => self.with_query(&format!("{}/{page}", self.link_in(datacenter, &[])), &[]),
-            None => self.link_in(datacenter, &[]),
+        match below {
+            Some((_, page)) if !self.is_submission => {
+                self.with_query(&format!("{}/{page}", self.link_in(datacenter, &[])), &[])
+            }
+            _ => self.link_in(datacenter, &[]),
         }
     }
 

@@ -65,7 +65,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         tokio::join!(FailingSince::load(&request.api), DataFreshness::of_page(request, &federation));
     let freshness = freshness.with_age(response.age);
     let failure = FailureStart::find(request, instances, &since).await;
-    let (timeline, others, (discovery, is_discovery_late), clients, may_write) = tokio::join!(
+    let (timeline, others, discovery, clients, may_write) = tokio::join!(
         StateTimeline::of_service(request, instances, failure.as_ref().and_then(FailureStart::time)),
         OtherDatacenters::load(request, &federation),
         discovery::section(request, instances, freshness),
@@ -81,7 +81,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 
     let suspects = FailureSuspects::load(&request.api, changes, failure).await;
     let marked = suspects.as_ref().map_or(&[][..], FailureSuspects::occasional);
-    let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
+    let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || discovery.is_pending;
 
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["services"])) { "Services" } }
@@ -94,7 +94,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
                 @if let Some(suspects) = &suspects { (suspects.section(request)) }
                 (history::section(request, &timeline.into_service_history(), &[("service", name)]))
             }
-            aside { (others.section(request)) (discovery) (clients) }
+            aside { (others.section(request)) (discovery.markup) (clients) }
         }
     };
 

@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn instances_are_ordered_by_tier_health_priority_zone_and_datacenter() {
         let order = |remote_tier| {
-            let datacenter = |name: &str, tier, instances: &[(&str, u16, bool)]| {
+            let datacenter = |name: &str, tier, instances: &[(&str, u16, _)]| {
                 let endpoints = instances.iter().zip(1..).map(|(&(zone, priority, has_unknown_health), port)| {
                     let address = ([10, 0, 0, u8::from(name == "dc1")], port).into();
                     let rank = InstanceRank { priority, has_unknown_health, ..InstanceRank::NEUTRAL };

@@ -214,7 +214,7 @@ impl AdsStream {
     fn identify(&mut self, node: &AdsNode) -> Result<(), Status> {
         self.client.token = self.client.token.take().or_else(|| node.metadata("token").map(TokenSecret::new));
         let zone = node.zone().map(str::to_owned).or_else(|| self.server.host.zone());
-        let zone = zone.filter(|_| node.metadata("zones") != Some("any"));
+        let zone = if node.metadata("zones") == Some("any") { None } else { zone };
         check_length("the token", self.client.token.as_ref().map_or("", TokenSecret::expose_secret))?;
         check_length("the zone", zone.as_deref().unwrap_or_default())?;
         self.zone = Some(zone);

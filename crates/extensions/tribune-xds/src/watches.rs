@@ -196,7 +196,9 @@ impl EndpointPublisher<'_> {
             return;
         }
         let omitted = set.datacenters.iter().find_map(|it| it.omitted_host.as_deref());
-        if let Some(address) = omitted.filter(|_| !self.has_reported_host) {
+        if let Some(address) = omitted
+            && !self.has_reported_host
+        {
             warn!(
                 name = self.name,
                 address, "omitting instances from xDS that have a hostname instead of an IP address"

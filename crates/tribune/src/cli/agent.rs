@@ -99,7 +99,7 @@ fn wait_for_addresses(sources: &ConfigSources) -> anyhow::Result<(Settings, Vec<
         if network.awaited_address.is_some() {
             deadline = Instant::now() + OPTIONAL_ADDRESS_WAIT;
         }
-        let optional = network.optional_address.clone().filter(|_| Instant::now() < deadline);
+        let optional = if Instant::now() < deadline { network.optional_address.clone() } else { None };
         let awaited = network.awaited_address.clone().or(optional);
         if awaited != announced {
             let status = awaited.as_ref().map(|missing| format!("Waiting for {missing}."));

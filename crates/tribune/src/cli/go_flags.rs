@@ -62,13 +62,20 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     }
 
     let Some(flags) = read_flags(command, &mut words)? else { return Ok(Invocation::Help(path)) };
-    let mut data: Vec<OsString> = words.collect();
-    // A trailing -h is a request for help, not a value to store.
-    let requests_help =
-        !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word));
-    if wants_help || requests_help {
+    let data: Vec<OsString> = words.collect();
+    if wants_help || has_trailing_help(command, &data) {
         return Ok(Invocation::Help(path));
     }
+    Ok(Invocation::Run(normalize(command, path, flags, data)))
+}
+
+/// Returns whether the positional arguments include -h, which is a request for help and not a value to store.
+fn has_trailing_help(command: &Command, data: &[OsString]) -> bool {
+    !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word))
+}
+
+/// Joins the parts of a command line for clap. Drops the arguments that the command ignores, with a warning.
+fn normalize(command: &Command, path: Vec<String>, flags: Vec<OsString>, mut data: Vec<OsString>) -> Vec<OsString> {
     if !data.is_empty() && IGNORES_ARGUMENTS.contains(&command.get_name()) {
         eprintln!("warning: {} takes no arguments, only flags: ignoring {:?}", path.join(" "), data[0].display());
         data.clear();
@@ -80,7 +87,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
         all.extend((!command.has_subcommands()).then(|| OsString::from("--")));
         all.extend(data);
     }
-    Ok(Invocation::Run(all))
+    all
 }
 
 /// Consumes the leading flags and joins each with its value. Returns `None` if one of them requests help.

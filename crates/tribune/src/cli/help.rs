@@ -29,13 +29,13 @@ pub(super) fn summary(command: &Command) -> String {
 pub(super) fn with_one_dash(text: &str) -> String {
     let shorten_line = |line: &str| {
         let indent = line.len() - line.trim_start().len();
-        match line[indent..].find("  ").filter(|_| line[indent..].starts_with('-')) {
-            Some(end) => {
+        match line[indent..].find("  ") {
+            Some(end) if line[indent..].starts_with('-') => {
                 let (flag, about) = line.split_at(indent + end);
                 let width = flag.chars().count();
                 format!("{:width$}{}", shorten_flags(flag), shorten_flags(about))
             }
-            None => shorten_flags(line),
+            _ => shorten_flags(line),
         }
     };
     text.split_inclusive('\n').map(shorten_line).collect()

@@ -87,7 +87,10 @@ impl HostArguments {
     pub(super) fn to_setup(&self) -> anyhow::Result<HostSetup> {
         let config_dir = std::path::absolute(self.config_dir.as_deref().unwrap_or(Path::new(CONFIG_DIR)))?;
         let is_for_package = config_dir == Path::new(CONFIG_DIR) && Uid::effective().is_root();
-        let user = User::from_name(PACKAGE_NAME).ok().flatten().filter(|_| is_for_package);
+        let user = match User::from_name(PACKAGE_NAME) {
+            Ok(user) if is_for_package => user,
+            _ => None,
+        };
         Ok(HostSetup {
             sources: ConfigSources { files: other_files(&config_dir)?, ..ConfigSources::default() },
             config_dir,
@@ -120,29 +123,14 @@ impl HostArguments {
         if !starts {
             self.format.explain(claim.unverified)?;
         }
-        let dir = setup.config_dir.display();
-        if outcome.has_management_token {
-            let note = match outcome.settings.acl.initial_management {
-                Some(_) => "from acl.tokens.initial_management",
-                None => "the only copy; store another safely",
-            };
-            self.format.explain(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} ({note})\n"))?;
-        }
-        self.format.explain(format!("Configuration:    {dir}\n"))?;
-        self.format.explain(self.describe_address(outcome))?;
-        if let Some(address) = custom_socket_address(&outcome.settings) {
-            self.format.explain(format!("Commands:         export CONSUL_HTTP_ADDR={address}\n"))?;
-        } else if outcome.settings.operator_socket_path().is_some_and(|socket| !fits_socket_address(&socket)) {
-            self.format.explain(
-                "Commands:         need a token, unless you set operator_socket.path to a shorter, absolute path\n",
-            )?;
-        }
+        self.explain_locations(setup, outcome)?;
 
         if !starts && outcome.has_new_address {
             self.format.explain("\nThe address has changed, so stop the agent if it is running.\n")?;
         }
         let sudo = sudo_prefix();
         if !is_packaged {
+            let dir = setup.config_dir.display();
             self.format.explain(format!(
                 "\nStart the agent, unless it is running:\n    {sudo}tribune agent -config-dir={dir}\n"
             ))?;
@@ -177,6 +165,28 @@ impl HostArguments {
             "Address": settings.network.advertise.to_string(),
         });
         self.format.print(&result, |_| String::new())
+    }
+
+    /// Prints where the token and the configuration are, and how other hosts and commands reach the agent.
+    fn explain_locations(&self, setup: &HostSetup, outcome: &HostOutcome) -> anyhow::Result<()> {
+        let dir = setup.config_dir.display();
+        if outcome.has_management_token {
+            let note = match outcome.settings.acl.initial_management {
+                Some(_) => "from acl.tokens.initial_management",
+                None => "the only copy; store another safely",
+            };
+            self.format.explain(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} ({note})\n"))?;
+        }
+        self.format.explain(format!("Configuration:    {dir}\n"))?;
+        self.format.explain(self.describe_address(outcome))?;
+        if let Some(address) = custom_socket_address(&outcome.settings) {
+            self.format.explain(format!("Commands:         export CONSUL_HTTP_ADDR={address}\n"))?;
+        } else if outcome.settings.operator_socket_path().is_some_and(|socket| !fits_socket_address(&socket)) {
+            self.format.explain(
+                "Commands:         need a token, unless you set operator_socket.path to a shorter, absolute path\n",
+            )?;
+        }
+        Ok(())
     }
 
     fn describe_address(&self, outcome: &HostOutcome) -> String {

@@ -35,9 +35,10 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
         return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), true);
     }
     let outcome = setup.init(&datacenter, &arguments.domain)?;
-    let success = match outcome.is_new {
-        true => format!("Initialized datacenter {datacenter}.\n"),
-        false => format!("Datacenter {datacenter} is already initialized on this host.\n"),
+    let success = if outcome.is_new {
+        format!("Initialized datacenter {datacenter}.\n")
+    } else {
+        format!("Datacenter {datacenter} is already initialized on this host.\n")
     };
     arguments.host.finish(&setup, &outcome, SetupClaim::local(&success), outcome.is_new)
 }

@@ -92,9 +92,10 @@ fn format_members(mut members: Vec<MemberBody>, detailed: bool) -> String {
     }
 
     members.sort_by(|a, b| (tag_value(a, "segment"), &a.name).cmp(&(tag_value(b, "segment"), &b.name)));
-    let header = match detailed {
-        true => row(["Node", "Address", "Status", "Tags"]),
-        false => row(["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"]),
+    let header = if detailed {
+        row(["Node", "Address", "Status", "Tags"])
+    } else {
+        row(["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"])
     };
     let rows = members.iter().map(if detailed { detailed_row } else { plain_row });
     align_columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())

@@ -84,12 +84,18 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 
+    retire_and_erase(&host, arguments.force)?;
+    succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")
+}
+
+/// Frees the host's name and removes its files. Prints what was kept, and what is left to do.
+fn retire_and_erase(host: &InstalledHost, force: bool) -> anyhow::Result<()> {
     // Without the key, this host could no longer give up its name.
     let is_enrolled = host.settings.tls.files.is_some() && !host.is_configured_by_hand;
     // The last server has nobody to ask, and no advice about other servers applies to it.
     let is_last = !host.is_running() && host.is_only_server();
     let retired = if is_enrolled && !is_last && !host.is_running() { block_on(host.retire()) } else { Ok(()) };
-    for kept in host.erase(arguments.force)? {
+    for kept in host.erase(force)? {
         print(format!("Kept {}\n", kept.display()))?;
     }
     if is_last {
@@ -109,7 +115,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
              that runs as {node}:\n    sudo tribune invite -{role} -replace={node}\n    sudo tribune expel {node}\n"
         ))?;
     }
-    succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")
+    Ok(())
 }
 
 /// Makes the running agent leave. Fails if the reset must not go on.

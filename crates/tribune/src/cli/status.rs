@@ -87,7 +87,10 @@ async fn wait_until_healthy(
             Ok(status) => worst_fault(status).map(|problem| ((Some(problem.kind), problem.subject), problem.what)),
             Err(error) => Some(((None, error.to_string()), error.to_string())),
         };
-        let Some((identity, text)) = obstacle.filter(|_| started.elapsed() < wait) else { return result };
+        let (identity, text) = match obstacle {
+            Some(obstacle) if started.elapsed() < wait => obstacle,
+            _ => return result,
+        };
         if printed.as_ref() != Some(&identity) {
             eprintln!("Waiting: {}", replace_controls(text.lines().next().unwrap_or_default()));
             printed = Some(identity);
@@ -115,7 +118,10 @@ fn describe(status: &ClusterStatus, as_json: bool) -> String {
 
 fn report_style() -> ReportStyle {
     let is_terminal = io::stdout().is_terminal();
-    let columns = terminal_size().filter(|_| is_terminal).map_or(COLUMNS_MIN, |(Width(columns), _)| columns.into());
+    let columns = match terminal_size() {
+        Some((Width(columns), _)) if is_terminal => usize::from(columns),
+        _ => COLUMNS_MIN,
+    };
     ReportStyle { columns: columns.max(COLUMNS_MIN), has_colors: has_colors() }
 }
 

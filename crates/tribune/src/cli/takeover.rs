@@ -178,9 +178,10 @@ async fn follow_job(client: &Client, mut job: TakeoverJob, is_interrupted: &Cell
     let mut printed = 0;
     while !job.done {
         sleep(POLL_INTERVAL).await;
-        let read = match is_interrupted.get() && !job.canceled {
-            true => client.cancel_takeover(&job.id).await,
-            false => client.query(&takeover::job(&job.id)).await.map(|response| response.value),
+        let read = if is_interrupted.get() && !job.canceled {
+            client.cancel_takeover(&job.id).await
+        } else {
+            client.query(&takeover::job(&job.id)).await.map(|response| response.value)
         };
         if read.as_ref().is_ok_and(|current| current.canceled && !job.canceled) {
             eprintln!("The leader will stop after the current step.");

@@ -52,10 +52,12 @@ pub(super) fn run(XdsCommand::Bootstrap(arguments): &XdsCommand) -> CommandResul
     let node = describe_node(arguments);
     let token = read_token(arguments)?;
     let ca_file = arguments.ca_file.as_ref().map(std::path::absolute).transpose()?.map(|path| json!(path));
-    succeed_with(match arguments.envoy {
-        true => format!("{:#}", envoy_bootstrap(host.trim_matches(['[', ']']), port, node, token, ca_file)),
-        false => grpc_bootstrap(&arguments.xds_addr, node, token, ca_file).to_string(),
-    })
+    let bootstrap = if arguments.envoy {
+        format!("{:#}", envoy_bootstrap(host.trim_matches(['[', ']']), port, node, token, ca_file))
+    } else {
+        grpc_bootstrap(&arguments.xds_addr, node, token, ca_file).to_string()
+    };
+    succeed_with(bootstrap)
 }
 
 fn read_token(arguments: &XdsBootstrapArguments) -> anyhow::Result<Option<String>> {

@@ -10,27 +10,33 @@ use tribune_net::{PeerRole, TlsCredentials, TlsFiles};
 
 struct TestDir(TempDir);
 
+struct TlsCommandOutput {
+    is_done: bool,
+    out: String,
+    err: String,
+}
+
 impl TestDir {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
 
-    /// Runs a command in the directory. Returns whether it succeeded, and its output.
-    fn run(&self, line: &str) -> (bool, String, String) {
+    /// Runs a command in the directory.
+    fn run(&self, line: &str) -> TlsCommandOutput {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
         let output = command.args(line.split(' ')).current_dir(self.0.path()).output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        (output.status.success(), text(output.stdout), text(output.stderr))
+        TlsCommandOutput { is_done: output.status.success(), out: text(output.stdout), err: text(output.stderr) }
     }
 
     fn done(&self, line: &str, expected: &str) {
-        let (is_done, out, err) = self.run(line);
+        let TlsCommandOutput { is_done, out, err } = self.run(line);
         assert!(is_done, "{line}: {err}");
         assert_eq!(out, expected, "{line}");
     }
 
     fn refused(&self, line: &str, expected: &str) {
-        let (is_done, out, err) = self.run(line);
+        let TlsCommandOutput { is_done, out, err } = self.run(line);
         assert!(!is_done && out.is_empty() && err.contains(expected), "{line}: {out} {err}");
     }
 
@@ -65,9 +71,9 @@ fn a_ca_and_certificates_are_made_as_in_consul() {
          dc1-client-consul-0-key.pem\n",
     );
 
-    let (_, again, _) = dir.run("tls cert create --client --days 10");
+    let again = dir.run("tls cert create --client --days 10").out;
     assert!(again.contains("==> Saved dc1-client-consul-1.pem\n"), "{again}");
-    let (_, cli, _) = dir.run("tls cert create -cli");
+    let cli = dir.run("tls cert create -cli").out;
     assert!(cli.contains("==> Saved dc1-cli-consul-0.pem\n"), "{cli}");
 
     for key in ["consul-agent-ca-key.pem", "dc2-server-consul-0-key.pem"] {

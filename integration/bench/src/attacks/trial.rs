@@ -65,10 +65,7 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
 
     let peak = process::peak_bytes(pid);
     let serves = LegitimateClient::new(&target, attack.availability).is_served_within(RECOVERY_LIMIT);
-    let memory = match cluster.node_mut(leader).has_ended()? {
-        true => None,
-        false => Some(peak?.saturating_sub(resident)),
-    };
+    let memory = if cluster.node_mut(leader).has_ended()? { None } else { Some(peak?.saturating_sub(resident)) };
     Ok(Outcome {
         tries: tries.ok().context("an attacker panicked")??,
         undisturbed,
@@ -110,8 +107,11 @@ fn start(
 ) -> Result<TestCluster> {
     let mut limits = vec!["prlimit".to_owned(), format!("--as={ADDRESS_SPACE_MAX}")];
     // Consul's documentation calls for more than the usual 1,024 open files, so it gets this machine's maximum.
-    let open_files = attack.open_files.filter(|_| !program.under_test().is_consul());
-    limits.extend(open_files.map(|files| format!("--nofile={files}")));
+    if let Some(files) = attack.open_files
+        && !program.under_test().is_consul()
+    {
+        limits.push(format!("--nofile={files}"));
+    }
     let configuration = json!({
         "log_level": "WARN",
         "performance": {"raft_multiplier": arguments.raft_multiplier},

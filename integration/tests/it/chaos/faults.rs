@@ -73,8 +73,10 @@ impl<'a> FaultInjector<'a> {
             }
             let fault = left.pop().unwrap();
             // The leader is where faults hurt.
-            let leader = self.cluster.leader().ok().filter(|_| random.random_bool(0.6));
-            let victim = leader.unwrap_or_else(|| random.random_range(0..SERVERS));
+            let victim = match self.cluster.leader() {
+                Ok(leader) if random.random_bool(0.6) => leader,
+                _ => random.random_range(0..SERVERS),
+            };
             self.one(fault, victim, Duration::from_millis(random.random_range(FAULT_MS)));
             thread::sleep(Duration::from_millis(random.random_range(INTERVAL_MS)));
         }

@@ -55,7 +55,7 @@ impl Member {
         let patroni = [python.as_str(), "-m", "patroni", &configuration];
         let as_postgres = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"];
         let is_root = nix::unistd::geteuid().is_root();
-        let words: Vec<_> = as_postgres.into_iter().filter(|_| is_root).chain(patroni).collect();
+        let words = if is_root { [as_postgres, patroni].concat() } else { patroni.to_vec() };
         Self { patroni: Client::start(Path::new(words[0]), &words[1..], &log).unwrap(), log }
     }
 

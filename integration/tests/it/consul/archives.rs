@@ -45,9 +45,10 @@ fn start(program: Program, name: &str) -> (TestNode, Api) {
     })
     .unwrap();
     let api = Api(node.http(), ROOT);
-    match program.is_consul() {
-        true => api.wait_for("/v1/catalog/service/consul", has_length(1)),
-        false => Api(api.0, "").wait_for("/v1/status/leader", |leader| leader != ""),
+    if program.is_consul() {
+        api.wait_for("/v1/catalog/service/consul", has_length(1));
+    } else {
+        Api(api.0, "").wait_for("/v1/status/leader", |leader| leader != "");
     }
     (node, api)
 }

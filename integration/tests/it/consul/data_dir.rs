@@ -17,9 +17,12 @@ const DOWNTIME: Duration = Duration::from_secs(65);
 /// Returns the content of all files below `directory`, except Tribune's.
 fn files_of_consul(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: PathBuf| match path.is_dir() {
-        true => files_of_consul(&path),
-        false => BTreeMap::from([(path.clone(), std::fs::read(path).unwrap())]),
+    let read = |path: PathBuf| {
+        if path.is_dir() {
+            files_of_consul(&path)
+        } else {
+            BTreeMap::from([(path.clone(), std::fs::read(path).unwrap())])
+        }
     };
     paths.filter(|path| !path.ends_with("tribune")).flat_map(read).collect()
 }

@@ -29,7 +29,8 @@ pub(super) fn with_fault_in_pause(
     drop(peer);
     std::thread::scope(|scope| {
         let run = scope.spawn(|| Api(tribune.http(client), ROOT).cli(&["takeover", command]));
-        eventually("all agents hold requests", LIMIT, || Ok((0..=client).all(|host| route(tribune, host).1))).unwrap();
+        eventually("all agents hold requests", LIMIT, || Ok((0..=client).all(|host| route(tribune, host).is_paused)))
+            .unwrap();
         // The join is then the only write in flight.
         Api(tribune.http(client), "").wait_for("/v1/tribune/takeover", |route| route["Draining"] == 1);
         fault(write);
@@ -156,7 +157,7 @@ fn reads_are_answered_in_the_pause_only_while_the_leader_confirms_it() {
     let tribune = site.start_proxies(&json!({}));
     let root = Api(tribune.http(1), ROOT);
     root.put("/v1/kv/key", &json!(1));
-    let is_paused = || route(&tribune, 1).1;
+    let is_paused = || route(&tribune, 1).is_paused;
     let _ = with_fault_in_pause(&tribune, "run", |write| {
         assert_eq!(root.get("/v1/kv/key?raw&consistent"), 1);
         assert!(is_paused(), "the read was held");

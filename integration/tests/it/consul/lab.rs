@@ -296,8 +296,20 @@ fn merged(base: &[Value], extra: impl Fn(usize) -> Value) -> Vec<Value> {
     base.iter().enumerate().map(merge).collect()
 }
 
-/// Returns the registry that an agent of Tribune sends requests to, and whether it holds them.
-pub(crate) fn route(tribune: &TestCluster, host: usize) -> (String, bool) {
+/// The registry that an agent of Tribune sends requests to, and whether it holds them.
+#[derive(Debug, PartialEq)]
+pub(crate) struct AgentRoute {
+    registry: String,
+    pub(crate) is_paused: bool,
+}
+
+impl AgentRoute {
+    pub(crate) fn open(registry: &str) -> Self {
+        Self { registry: registry.to_owned(), is_paused: false }
+    }
+}
+
+pub(crate) fn route(tribune: &TestCluster, host: usize) -> AgentRoute {
     let route = Api(tribune.http(host), "").get("/v1/tribune/takeover");
-    (route["Registry"].as_str().unwrap().to_owned(), route["Paused"] == true)
+    AgentRoute { registry: route["Registry"].as_str().unwrap().to_owned(), is_paused: route["Paused"] == true }
 }

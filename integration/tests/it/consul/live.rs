@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tribune_integration::eventually;
 
-use crate::consul::lab::{APP, Api, LIMIT, ROOT, Site, has_length, route};
+use crate::consul::lab::{APP, AgentRoute, Api, LIMIT, ROOT, Site, has_length, route};
 use crate::consul::workload::Workload;
 
 #[test]
@@ -59,7 +59,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         run();
     });
     assert_eq!(failures, [""; 0]);
-    assert!((0..=client).all(|host| route(&tribune, host) == ("Tribune".to_owned(), false)));
+    assert!((0..=client).all(|host| route(&tribune, host) == AgentRoute::open("Tribune")));
     assert!(has_length(1)(&root.get("/v1/health/service/new?passing")));
 }
 
@@ -77,7 +77,7 @@ fn a_switch_that_would_lose_something_needs_each_risk_accepted() {
         let text = root.cli(&["takeover", command]).unwrap_err();
         assert!(text.contains("Would be deregistered: instance only-in-consul on dc1-client-0"), "{text}");
     }
-    assert_eq!(route(&tribune, 0), ("Consul".to_owned(), false));
+    assert_eq!(route(&tribune, 0), AgentRoute::open("Consul"));
 
     // An agent that is down during the switch catches up when it returns.
     Api(tribune.http(client), APP).put("/v1/agent/service/register", &json!({"Name": "late"}));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tribune_integration::Program;
 
-use crate::guides::page::Step;
+use crate::guides::page::{Step, StepAssertion};
 
 /// Time limit for one run of a script, and for the retries of a step.
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -22,6 +22,12 @@ pub(crate) struct Lab {
     /// The mount point of the lab's tmpfs. It is empty outside the namespace.
     directory: PathBuf,
     started: Instant,
+}
+
+struct ScriptOutcome {
+    succeeded: bool,
+    /// Standard output, followed by standard error.
+    output: String,
 }
 
 impl Lab {
@@ -67,7 +73,7 @@ impl Lab {
                 self.run(&location, arguments, step.retry, |succeeded, output| {
                     succeeded != step.fails && step.expected.iter().all(|text| output.contains(text))
                 });
-                for (name, retry) in &step.assertions {
+                for StepAssertion { name, retry } in &step.assertions {
                     self.run(&format!("{name} after {location}"), &[host, page, "assert", name], *retry, succeeds);
                 }
             }
@@ -78,21 +84,21 @@ impl Lab {
     fn run(&self, location: &str, arguments: &[&str], retry: bool, passes: impl Fn(bool, &str) -> bool) {
         let deadline = Instant::now() + DEADLINE;
         loop {
-            let (succeeded, output) = self.call("run", arguments);
+            let ScriptOutcome { succeeded, output } = self.call("run", arguments);
             if passes(succeeded, &output) {
                 println!("--- {location} ({:.1?})\n{output}", self.started.elapsed());
                 return;
             }
             if !retry || Instant::now() > deadline {
-                let logs = self.call("logs", &[]).1;
+                let logs = self.call("logs", &[]).output;
                 panic!("{logs}\n{location} failed:\n{}\n\noutput:\n{output}", arguments[2..].join("\n"));
             }
             std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
-    /// Runs one of the scripts that `lab.sh` installs, and returns whether it succeeded and its output.
-    fn call(&self, script: &str, arguments: &[&str]) -> (bool, String) {
+    /// Runs one of the scripts that `lab.sh` installs.
+    fn call(&self, script: &str, arguments: &[&str]) -> ScriptOutcome {
         let namespaces = format!("/proc/{}/ns", self.unshare.id());
         let output = Command::new("nsenter")
             .args([format!("--mount={namespaces}/mnt"), format!("--pid={namespaces}/pid_for_children")])
@@ -101,7 +107,10 @@ impl Lab {
             .args(arguments)
             .output()
             .expect("failed to run nsenter");
-        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        ScriptOutcome {
+            succeeded: output.status.success(),
+            output: String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        }
     }
 }
 

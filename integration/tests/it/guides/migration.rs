@@ -3,7 +3,7 @@
 //! `consul.sh` sets it up, and `applications.py` checks the guarantees of the live migration throughout.
 
 use crate::guides::lab::Lab;
-use crate::guides::page::{self, Step};
+use crate::guides::page::{self, Step, StepAssertion};
 use crate::guides::redirect_rules::newer_nft;
 use crate::guides::{BINARY, DC1, NEW_HOST};
 
@@ -81,7 +81,7 @@ fn follow_with_default_consul(name: &str, mut steps: Vec<Step>) {
         step.given.clear();
         step.expected.retain(|text| !text.contains("web3") && !text.contains("dc2"));
         if !step.assertions.is_empty() {
-            step.assertions = vec![("data_is_intact".to_owned(), true)];
+            step.assertions = vec![StepAssertion { name: "data_is_intact".to_owned(), retry: true }];
         }
     }
     steps.retain(|step| !step.script.is_empty());

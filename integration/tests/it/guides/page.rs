@@ -45,11 +45,18 @@ pub(crate) struct Step {
     pub(crate) retry: bool,
     pub(crate) terminal: Option<String>,
     pub(crate) interrupt: Option<String>,
-    /// The name of each assertion, and whether it is repeated.
-    pub(crate) assertions: Vec<(String, bool)>,
+    pub(crate) assertions: Vec<StepAssertion>,
     pub(crate) is_optional: bool,
     pub(crate) is_example: bool,
     pub(crate) is_past_shortest_path: bool,
+}
+
+/// A check that runs after a step.
+#[derive(Debug)]
+pub(crate) struct StepAssertion {
+    pub(crate) name: String,
+    /// Whether it is repeated until it passes.
+    pub(crate) retry: bool,
 }
 
 /// Returns the steps of a page of `docs/`. Panics on a shell block without a comment and on a malformed comment.
@@ -112,7 +119,7 @@ fn parse_options(options: &str) -> Option<Step> {
             ("terminal", name) if is_name(name) => step.terminal = Some(name.to_owned()),
             ("interrupt", name) if is_name(name) => step.interrupt = Some(name.to_owned()),
             (verb @ ("assert" | "await"), name) if is_name(name) => {
-                step.assertions.push((name.to_owned(), verb == "await"))
+                step.assertions.push(StepAssertion { name: name.to_owned(), retry: verb == "await" })
             }
             _ => return None,
         }

@@ -201,7 +201,7 @@ fn fractional_weights_keep_their_ratio_in_dns() {
     });
 
     let first_address = || agent.query("web.service", RecordType::A).unwrap().answers[0].data.to_string();
-    let light = (0..500).filter(|_| first_address() == "10.0.0.2").count();
+    let light = std::iter::repeat_with(first_address).take(500).filter(|address| address == "10.0.0.2").count();
     // The standard deviation is below 7.
     assert!((15..=100).contains(&light), "{light} of 500");
 }

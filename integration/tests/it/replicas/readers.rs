@@ -106,7 +106,7 @@ fn follow_http(agent: SocketAddr, first: &Request, latest: &Weak<Mutex<Option<Re
     let mut request = first.clone();
     loop {
         let response = request.send_within(agent, WATCH_LIMIT)?;
-        let index = response.header("X-Consul-Index").filter(|_| response.status == 200).map(str::to_owned);
+        let index = if response.status == 200 { response.header("X-Consul-Index").map(str::to_owned) } else { None };
         let Some(latest) = latest.upgrade() else { return Ok(()) };
         *latest.lock().unwrap() = Some(response);
         let index = index.context("the query has failed")?;

@@ -346,7 +346,7 @@ fn the_responses_that_waiting_queries_keep_count_toward_the_budget() {
         attacker.send(&[Attack::Whole(Request::new("GET", &target))], HttpVersion::Http1, 1);
         attacker.wait_until_processed();
         let last = attacker.held.back_mut().unwrap();
-        if last.poll_responses().0 > 0 {
+        if last.poll_responses().count > 0 {
             return assert!(
                 length > 400 && last.received_text().contains(" 429 "),
                 "{length}: {}",
@@ -366,7 +366,7 @@ fn a_connection_that_is_no_longer_read_is_closed() {
     // An unanswered keep-alive ping closes it too, but only after 80 seconds.
     let limit = std::time::Duration::from_secs(45);
     step("the proxy's other clients do not hang", || {
-        eventually("it is closed", limit, || Ok(proxy.poll_responses().1))
+        eventually("it is closed", limit, || Ok(proxy.poll_responses().is_closed))
     });
 }
 
@@ -383,7 +383,7 @@ fn unfinished_requests_with_a_token_stay_within_the_budget() {
         for _ in 0..addresses {
             attacker.send(&[Attack::Whole(Request::new("GET", "/v1/kv/a"))], HttpVersion::Http1, addresses);
             let first = attacker.held.back_mut().unwrap();
-            step("show the token", || eventually("it is answered", LIMIT, || Ok(first.poll_responses().1)));
+            step("show the token", || eventually("it is answered", LIMIT, || Ok(first.poll_responses().is_closed)));
         }
 
         let mut request = Request::new(method, "/v1/kv/a").header("X-Consul-Token", &token.secret);
@@ -402,7 +402,7 @@ fn unfinished_requests_with_a_token_stay_within_the_budget() {
             attacker.held.push_back(connection);
         }
         for connection in &mut attacker.held {
-            let is_read = || Ok(connection.poll_responses() != (0, false));
+            let is_read = || Ok(!connection.poll_responses().is_pending());
             step("the requests are read", || eventually("one is answered", LIMIT, is_read));
         }
         let growth = attacker.growth_mib();

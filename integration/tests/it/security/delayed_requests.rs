@@ -82,9 +82,10 @@ fn a_request_is_authorized_again_when_its_body_has_arrived() {
     for is_deleted in [true, false] {
         let (path, secret) = create_manager(&node, false);
         let held = requests.map(|(line, body)| (line, HeldRequest::begin(node.http(), line, &secret, body)));
-        match is_deleted {
-            true => delete(&node, &path),
-            false => drop(node.put(&path, &json!({"Policies": []})).unwrap()),
+        if is_deleted {
+            delete(&node, &path);
+        } else {
+            drop(node.put(&path, &json!({"Policies": []})).unwrap());
         }
         for (line, request) in held {
             assert_eq!(request.finish().status, 403, "{line}, token deleted: {is_deleted}");

@@ -57,7 +57,7 @@ impl Watchers {
     /// Returns the number of responses and of closed connections.
     fn ended(&mut self) -> (usize, usize) {
         let polled: Vec<_> = self.0.iter_mut().map(RawConnection::poll_responses).collect();
-        (polled.iter().map(|(responses, _)| responses).sum(), polled.iter().filter(|(_, closed)| *closed).count())
+        (polled.iter().map(|it| it.count).sum(), polled.iter().filter(|it| it.is_closed).count())
     }
 }
 
@@ -78,7 +78,7 @@ fn check_response(from: Ipv4Addr, to: SocketAddr, request: &Request, expected: &
     let mut connection = RawConnection::open(from, to, HttpVersion::Http1).unwrap();
     connection.send(request);
     wait("the response arrives", || {
-        ensure!(connection.poll_responses().1, "the connection is open");
+        ensure!(connection.poll_responses().is_closed, "the connection is open");
         Ok(())
     });
     step(&format!("{:.40} from {from}", request.target), || contains(&connection.received_text(), expected));
@@ -165,7 +165,7 @@ fn watches_without_a_token_yield_to_logins_and_probes() {
             wait_until_ended(41 - STRANGER_REQUESTS_MAX);
             check_response(address, server.http(), request, &[expected]);
             wait_until_ended(42 - STRANGER_REQUESTS_MAX);
-            assert_eq!(slow_login.poll_responses(), (0, false), "the oldest request is no watch");
+            assert!(slow_login.poll_responses().is_pending(), "the oldest request is no watch");
         }
     }
 
@@ -307,13 +307,13 @@ fn a_client_may_open_all_its_connections_before_it_sends_its_token() {
     let open = |_| RawConnection::open(Ipv4Addr::new(127, 250, 0, 1), server.http(), HttpVersion::Http1).unwrap();
     let mut connections: Vec<_> = (0..700).map(open).collect();
     hold("no connection is closed", 2, || {
-        ensure!(!connections.iter_mut().any(|connection| connection.poll_responses().1), "one was closed");
+        ensure!(!connections.iter_mut().any(|connection| connection.poll_responses().is_closed), "one was closed");
         Ok(())
     });
     let request = Request::new("GET", "/v1/status/leader").header("X-Consul-Token", &server.management_token());
     connections.iter_mut().for_each(|connection| connection.send(&request));
     wait("all are served", || {
-        let served: usize = connections.iter_mut().map(|connection| connection.poll_responses().0).sum();
+        let served: usize = connections.iter_mut().map(|connection| connection.poll_responses().count).sum();
         ensure!(served == 700, "{served} were served");
         Ok(())
     });

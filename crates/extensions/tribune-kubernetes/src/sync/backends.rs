@@ -111,11 +111,11 @@ fn pod_backends<'a>(spec: &'a ServiceSpec, objects: &'a ServiceObjects) -> Vec<S
         let is_first = slice.address_type == first_family;
         for (endpoint, address) in slice.endpoints.iter().filter_map(|it| Some((it, it.addresses.first()?))) {
             // A pod that moves between slices is in both for a moment.
-            if let Some(same) = identity(endpoint).and_then(|pod| positions.get(&pod)).filter(|_| !is_first) {
+            if !is_first && let Some(same) = identity(endpoint).and_then(|pod| positions.get(&pod)) {
                 same.iter().for_each(|at| backends[*at].second_address = Some(address));
                 continue;
             }
-            if let Some(pod) = identity(endpoint).filter(|_| is_first) {
+            if is_first && let Some(pod) = identity(endpoint) {
                 positions.entry(pod).or_default().push(backends.len());
             }
             let ports = ports.clone();

@@ -163,7 +163,10 @@ fn build_record(
     ports: Vec<PortBody>,
 ) -> NodeService {
     let port = ports.iter().find(|port| port.default).map_or(0, |port| port.port);
-    let target = backend.endpoint.filter(|_| backend.is_pod).and_then(|endpoint| endpoint.target_ref.as_ref());
+    let target = match backend.endpoint {
+        Some(endpoint) if backend.is_pod => endpoint.target_ref.as_ref(),
+        _ => None,
+    };
     let own = [
         (SOURCE_KEY, Some(SOURCE.to_owned())),
         (NAMESPACE_KEY, service.namespace()),

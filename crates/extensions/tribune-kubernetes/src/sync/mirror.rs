@@ -179,8 +179,10 @@ impl<'a> ServiceMirror<'a> {
 
             let since = self.empty_since.get(label).copied().unwrap_or_else(Instant::now);
             empty_since.extend((!desired.contains_key(label)).then(|| (label.clone(), since)));
+            if retry_at.contains_key(label) {
+                continue;
+            }
             let outcome = match (desired.get(label), old) {
-                _ if retry_at.contains_key(label) => continue,
                 (Some((name, Some(service))), _) if self.is_usable(service) => {
                     self.write_service(label, name, service, old).await
                 }

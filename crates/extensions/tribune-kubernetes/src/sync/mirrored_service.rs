@@ -90,7 +90,10 @@ impl MirroredService {
             ports.insert("default".to_owned(), service.port.into());
         }
 
-        let Some(ip) = routable_ip(address).filter(|_| !ports.is_empty()) else { return };
+        let Some(ip) = routable_ip(address) else { return };
+        if ports.is_empty() {
+            return;
+        }
         let meta = |key: &str| service.meta.get(key).map(String::as_str);
         let default = ports.iter().find(|(_, port)| **port == i32::from(service.port)).map(|(name, _)| name.clone());
         let number = meta(PORT_KEY).and_then(|text| text.parse::<u16>().ok()).filter(|number| *number > 0);

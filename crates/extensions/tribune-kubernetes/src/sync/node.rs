@@ -112,12 +112,15 @@ impl SyncNode {
     async fn read_if_free(&self) -> Result<Option<NodeBody>, ClaimError> {
         let Some(node) = self.read().await?.value else { return Ok(None) };
         let liveness = health::node(&self.name).filter(format!("CheckID == {LIVENESS_CHECK}")).consistent();
-        let owner = match node.meta.get(CLUSTER_KEY) {
-            _ if !self.registry.query(&liveness).await?.value.is_empty() => {
-                "an agent (it has a serfHealth check)".to_owned()
-            }
-            Some(other) if !self.is_own(&node) => format!("another cluster ({CLUSTER_KEY} is {other})"),
-            _ => return Ok(Some(node)),
+        let has_agent = !self.registry.query(&liveness).await?.value.is_empty();
+        let owner = if has_agent {
+            "an agent (it has a serfHealth check)".to_owned()
+        } else if let Some(other) = node.meta.get(CLUSTER_KEY)
+            && !self.is_own(&node)
+        {
+            format!("another cluster ({CLUSTER_KEY} is {other})")
+        } else {
+            return Ok(Some(node));
         };
         Err(ClaimError::Rejected(format!("node {} belongs to {owner}: choose another -cluster or -node", self.name)))
     }

@@ -158,7 +158,9 @@ impl InstanceRegistry {
         let _lock = if is_persistent { Some(self.persistent_lock(id).lock_owned().await) } else { None };
         let authority = self.api.authorize(change.token.as_ref()).await?;
         let held = self.held_instance(&authority, &change.service, id)?;
-        if let Some(held) = held.as_ref().filter(|_| change.scope != ChangeScope::AnyCluster) {
+        if let Some(held) = &held
+            && change.scope != ChangeScope::AnyCluster
+        {
             change.instance.check_same_endpoint(held)?;
         }
 
@@ -241,7 +243,10 @@ impl InstanceRegistry {
     fn renew(&self, id: &InstanceId) -> Result<(), Error> {
         let mut claims = self.claims.lock();
         let snapshot = self.agent.snapshot();
-        let held = &snapshot.service(id.as_str()).filter(|_| self.holds(id)).ok_or_else(|| not_held(id))?.instance;
+        let held = match snapshot.service(id.as_str()) {
+            Some(service) if self.holds(id) => &service.instance,
+            _ => return Err(not_held(id)),
+        };
         if is_ephemeral(held) && claims.beat(held) {
             self.report(id, HealthStatus::Passing, "");
         }

@@ -118,8 +118,10 @@ impl<'a> TakeoverAttempt<'a> {
     /// Tells Consul which registry is in charge. The log decides that, because a failed commit may have taken effect.
     async fn mark_outcome(&self) -> Result<(), String> {
         let state = self.confirmed_state().await?.takeover();
+        if state.is_paused {
+            return Err("the pause has not ended".to_owned());
+        }
         let marker = match state.registry {
-            _ if state.is_paused => return Err("the pause has not ended".to_owned()),
             ActiveRegistry::Consul => TakeoverMarker::Absent,
             ActiveRegistry::Tribune => TakeoverMarker::Switched,
         };

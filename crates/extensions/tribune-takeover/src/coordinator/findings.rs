@@ -281,10 +281,12 @@ pub(super) fn of_federation(
 ) -> Vec<TakeoverFinding> {
     let unlisted: Vec<_> =
         others.iter().filter(|name| !listed.iter().any(|it| it.as_str() == *name)).cloned().collect();
-    let failing_over = records.iter().filter(|_| !others.is_empty()).filter_map(|record| match record {
+    let failing_over = records.iter().filter_map(|record| match record {
         SnapshotRecord::Query(query) if query.value.service.fails_over() => Some(query.value.name.to_string()),
         _ => None,
     });
+    // Without another datacenter, a failover has no target that it could lose.
+    let failing_over: Vec<_> = if others.is_empty() { Vec::new() } else { failing_over.collect() };
     let one_way = "While they run Consul, they query the idle Consul here. Keep it running until finish succeeds.";
     let unreachable = "Unless they run Tribune and are joined, list them in takeover.datacenter on the servers.";
     let findings = [
@@ -295,12 +297,7 @@ pub(super) fn of_federation(
             &unlisted,
             unreachable,
         ),
-        about(
-            Note,
-            "Prepared queries with failover",
-            &failing_over.collect::<Vec<_>>(),
-            "They skip the datacenters that run Consul.",
-        ),
+        about(Note, "Prepared queries with failover", &failing_over, "They skip the datacenters that run Consul."),
     ];
     findings.into_iter().flatten().collect()
 }

@@ -184,23 +184,33 @@ impl<'a> ConsulRefresher<'a> {
         }
 
         let started = Instant::now();
-        let (mut sent, requests) = in_time(Box::pin(self.plan(&state, &token))).await?;
+        let (sent, requests) = in_time(Box::pin(self.plan(&state, &token))).await?;
         // Planning takes longer with a large state, and gets at most a quarter of the leader's time.
         self.next_round = started + (started.elapsed() * 4).min(COMPARE_INTERVAL);
         if !requests.is_empty() {
             debug!(requests = requests.len(), "refreshing the idle Consul");
         }
+        self.send_requests(requests, sent, &state, &token).await
+    }
 
+    /// Sends the requests of a round, and records `sent` as Consul's state unless a job or a revocation intervenes.
+    async fn send_requests(
+        &mut self,
+        requests: Vec<RefreshRequest>,
+        mut sent: SentState,
+        planned: &State,
+        token: &TokenSecret,
+    ) -> Result<(), String> {
         let mut has_written_keys = false;
         let mut has_revoked = false;
         for request in requests {
             if self.coordinator.jobs.lock().waiting.is_some() {
                 return Ok(());
             }
-            self.require_no_switch_since(&state).await?;
+            self.require_no_switch_since(planned).await?;
             let created = request.created_token().map(str::to_owned);
             if let Some(accessor) = &created
-                && in_time(Box::pin(self.follow_revocation(accessor, &token))).await?
+                && in_time(Box::pin(self.follow_revocation(accessor, token))).await?
             {
                 has_revoked = true;
                 continue;
@@ -212,13 +222,14 @@ impl<'a> ConsulRefresher<'a> {
             {
                 self.shared_tokens.remove(accessor);
             }
-            let rejection = in_time(Box::pin(self.send(&target, action, &token))).await?;
-            self.shared_tokens.extend(created.filter(|_| rejection.is_none()));
+            let rejection = in_time(Box::pin(self.send(&target, action, token))).await?;
             if let Some(error) = &rejection {
                 metrics::counter!("tribune.takeover.refresh_failures").increment(1);
                 if !std::mem::replace(&mut sent.has_rejections, true) {
                     warn!(?subject, error, "the idle Consul rejected a record");
                 }
+            } else {
+                self.shared_tokens.extend(created);
             }
             let is_key = matches!(subject, RefreshSubject::Key(_));
             has_written_keys |= is_key;
@@ -227,7 +238,7 @@ impl<'a> ConsulRefresher<'a> {
             }
         }
         if has_written_keys {
-            sent.key_index = in_time(self.config.consul.index_of(KEY_INDEX_TARGET, &token)).await?;
+            sent.key_index = in_time(self.config.consul.index_of(KEY_INDEX_TARGET, token)).await?;
         }
         self.sent = (!has_revoked).then_some(sent);
         Ok(())

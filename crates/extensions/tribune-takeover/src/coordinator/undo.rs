@@ -150,10 +150,10 @@ impl TakeoverAttempt<'_> {
         // A session lasts for twice its TTL from the restore, and must last for one TTL from its last renewal here.
         let everything = Authority::unrestricted();
         let shortest_ttl = state.view(&everything).sessions().filter_map(|session| session.value.ttl).min();
-        match shortest_ttl.is_some_and(|ttl| copy.restored.elapsed() + RESUME_ALLOWANCE > ttl) {
-            true => Err("sessions could have expired early".to_owned()),
-            false => Ok(()),
+        if shortest_ttl.is_some_and(|ttl| copy.restored.elapsed() + RESUME_ALLOWANCE > ttl) {
+            return Err("sessions could have expired early".to_owned());
         }
+        Ok(())
     }
 
     async fn put(&self, target: &str, body: &Value) -> Result<Value, String> {

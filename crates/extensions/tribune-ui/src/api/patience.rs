@@ -72,9 +72,10 @@ impl ApiSession {
     /// to respond; without cached data, the read then fails with 504.
     pub(crate) async fn read_optional(&self, path: ApiTarget) -> Result<ApiResponse, ApiFailure> {
         let path = path.parameter("stale", "");
-        match self.is_remote {
-            true => self.race_with_cache(path, RECENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await,
-            false => self.call(Method::GET, path, Bytes::new()).await,
+        if self.is_remote {
+            self.race_with_cache(path, RECENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await
+        } else {
+            self.call(Method::GET, path, Bytes::new()).await
         }
     }
 

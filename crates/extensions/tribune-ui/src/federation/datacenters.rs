@@ -47,7 +47,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 
 /// Renders a link's state with the time for which it has lasted.
 pub(crate) fn link_state(link: &DatacenterBody, now: Timestamp) -> Markup {
-    let since = link.since.parse().ok().filter(|_| !link.is_local());
+    let since = if link.is_local() { None } else { link.since.parse().ok() };
     html! { (link.state) @if let Some(since) = since { " for " (lasting(since, now)) } }
 }
 

@@ -62,11 +62,14 @@ fn compute_positions(links: &[&DatacenterBody]) -> Vec<MapPoint> {
     let furthest = others.clone().map(distance).filter(|it| it.is_finite()).fold(1.0, f64::max);
     let mut points = vec![CENTER; links.len()];
     for (slot, at) in order.iter().copied().enumerate() {
-        let radius = match relay(at) {
-            _ if links.len() > DETAILED_MAX => [1.0, 0.6, 0.8][slot % 3],
-            Some(_) => 1.0,
-            None if others.clone().any(|other| relay(other) == Some(at)) => RADIUS_MIN,
-            None => RADIUS_MIN + (1.0 - RADIUS_MIN) * (distance(at) / furthest).min(1.0),
+        let radius = if links.len() > DETAILED_MAX {
+            [1.0, 0.6, 0.8][slot % 3]
+        } else if relay(at).is_some() {
+            1.0
+        } else if others.clone().any(|other| relay(other) == Some(at)) {
+            RADIUS_MIN
+        } else {
+            RADIUS_MIN + (1.0 - RADIUS_MIN) * (distance(at) / furthest).min(1.0)
         };
         // The offset keeps a link from running straight down through the center's label.
         let offset = if order.len() <= 2 { 0.0 } else { 0.5 };

@@ -251,9 +251,9 @@ impl ChangeEntry {
 
         html! {
             (label) " "
-            @match section.filter(|_| self.what != ChangeAction::Removed) {
-                Some(section) => a href=(request.link(&["access", section, &self.object_id])) { (name) },
-                None => strong { (name) },
+            @match section {
+                Some(section) if self.what != ChangeAction::Removed => a href=(request.link(&["access", section, &self.object_id])) { (name) },
+                _ => strong { (name) },
             }
             " was " (self.action())
         }

@@ -18,13 +18,26 @@ use crate::page_request::PageRequest;
 const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Renders the section. Also returns whether the DNS answer is about to change, which no blocking query would report.
+/// A rendered part of the section, or all of it.
+pub(super) struct DiscoveryPart {
+    pub(super) markup: Markup,
+    /// Whether the DNS answer is about to change, which no blocking query would report.
+    pub(super) is_pending: bool,
+}
+
+impl DiscoveryPart {
+    fn settled(markup: Markup) -> Self {
+        Self { markup, is_pending: false }
+    }
+}
+
+/// Renders the section.
 pub(super) async fn section(
     request: &PageRequest,
     instances: &[HealthEntry],
     freshness: DataFreshness,
-) -> (Markup, bool) {
-    let (dns, is_pending) = dns_part(request, instances, freshness).await;
+) -> DiscoveryPart {
+    let DiscoveryPart { markup: dns, is_pending } = dns_part(request, instances, freshness).await;
     let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
 
     let body = html! {
@@ -48,26 +61,27 @@ pub(super) async fn section(
             }
         }
     };
-    (panel("Discovery", html! {}, body), is_pending)
+    DiscoveryPart { markup: panel("Discovery", html! {}, body), is_pending }
 }
 
 /// Renders the `dig` command with its answer, or why there is none.
-async fn dns_part(request: &PageRequest, instances: &[HealthEntry], freshness: DataFreshness) -> (Markup, bool) {
+async fn dns_part(request: &PageRequest, instances: &[HealthEntry], freshness: DataFreshness) -> DiscoveryPart {
     let config = &request.site.config;
     let Some(dns) = &config.dns else {
-        return (html! { p.remark { "This agent has no DNS port. Query one that has, or use HTTP." } }, false);
+        let reason = "This agent has no DNS port. Query one that has, or use HTTP.";
+        return DiscoveryPart::settled(html! { p.remark { (reason) } });
     };
     let datacenter_label = if request.api.is_remote { format!("{}.", request.api.datacenter) } else { String::new() };
     let name = format!("{}.service.{datacenter_label}{}", request.name(), config.dns_domain);
     if name.len() > NAME_BYTES_MAX || name.split('.').any(|label| label.is_empty() || label.len() > LABEL_BYTES_MAX) {
         let reason = "DNS cannot look this service up: its name is too long, or has an empty part between dots.";
-        return (html! { p.remark { (reason) } }, false);
+        return DiscoveryPart::settled(html! { p.remark { (reason) } });
     }
 
     let server = local_destination(dns.address);
     let command = format!("dig @{} -p {} {} SRV", server.ip(), server.port(), shell_word(&escape_for_dig(&name)));
-    let (answer, is_pending) = dns_answer::render(request, (dns.resolve)(&name), instances, freshness).await;
-    (html! { (copyable(&command)) (answer) }, is_pending)
+    let answer = dns_answer::render(request, (dns.resolve)(&name), instances, freshness).await;
+    DiscoveryPart { markup: html! { (copyable(&command)) (answer.markup) }, is_pending: answer.is_pending }
 }
 
 /// Escapes a name as in a zone file, so that `dig` sends its bytes unchanged and takes none of them for an option.

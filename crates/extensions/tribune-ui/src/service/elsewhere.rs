@@ -58,7 +58,7 @@ impl<'a> OtherDatacenters<'a> {
 fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Markup {
     let link = datacenter.link;
     let counts = counts.filter(|counts| counts.total() > 0);
-    let condition = counts.filter(|_| datacenter.is_current()).map(StatusCounts::condition);
+    let condition = if datacenter.is_current() { counts.map(StatusCounts::condition) } else { None };
 
     html! {
         tr data-key={ "datacenter " (link.name) } aria-current=[(link.name == request.api.datacenter).then_some("true")] {
@@ -68,7 +68,9 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option
                     (Some(counts), None) if condition.is_none() => span.muted { "last known: " (counts.passing) " of " (counts.total()) },
                     (Some(counts), None) => { (counts.bar()) (counts.passing) " of " (counts.total()) },
                     (Some(counts), Some(age)) => span.muted { (counts.passing) " of " (counts.total()) ", " (duration_text(age)) " ago" },
-                    (None, _) => span.muted { (datacenter.unknown_reason().filter(|_| datacenter.outage().is_none()).unwrap_or("unknown")) },
+                    // The next cell names the outage.
+                    (None, _) if datacenter.outage().is_some() => span.muted { "unknown" },
+                    (None, _) => span.muted { (datacenter.unknown_reason().unwrap_or("unknown")) },
                 }
             }
             td.number {

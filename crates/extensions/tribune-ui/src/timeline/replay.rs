@@ -46,8 +46,14 @@ struct ReplayedInstance<'a> {
     exists: bool,
     /// Whether `checks` has any information about the instance's own checks.
     is_known: bool,
-    /// The condition of each check by ID, and whether it belongs to the instance rather than the node.
-    checks: BTreeMap<&'a str, (Condition, bool)>,
+    /// The checks by ID.
+    checks: BTreeMap<&'a str, ReplayedCheck>,
+}
+
+struct ReplayedCheck {
+    condition: Condition,
+    /// Whether the check belongs to the instance rather than the node.
+    is_own: bool,
 }
 
 impl StateRow {
@@ -121,8 +127,11 @@ impl<'a> ReplayedInstance<'a> {
         let current = current.into_iter().flat_map(|instance| &instance.checks);
         let current = current.filter(|check| !page.is_provisional(check.modify_index));
         let current = current.filter(|check| is_intact || check.service_id.is_empty());
-        let mut checks: BTreeMap<_, _> =
-            current.map(|it| (it.check_id.as_str(), (it.condition(), !it.service_id.is_empty()))).collect();
+        let mut checks = BTreeMap::new();
+        for check in current {
+            let replayed = ReplayedCheck { condition: check.condition(), is_own: !check.service_id.is_empty() };
+            checks.insert(check.check_id.as_str(), replayed);
+        }
         let is_earlier =
             |at: usize, change: &ChangeEntry| change.service_id.is_empty() || removal.is_none_or(|it| at < it);
         for (_, change) in
@@ -135,15 +144,16 @@ impl<'a> ReplayedInstance<'a> {
             .iter()
             .find(|change| change.kind == PastChangeKind::Instance)
             .is_none_or(|first| first.what != ChangeAction::Added);
-        Self { exists, is_known: has_all_checks || checks.values().any(|(_, is_own)| *is_own), checks }
+        Self { exists, is_known: has_all_checks || checks.values().any(|check| check.is_own), checks }
     }
 
-    fn set_check(checks: &mut BTreeMap<&'a str, (Condition, bool)>, change: &'a ChangeEntry, status: &str) {
-        match status {
-            "" => checks.remove(change.check_id.as_str()),
-            _ => checks
-                .insert(&change.check_id, (check_condition(&change.check_id, status), !change.service_id.is_empty())),
-        };
+    fn set_check(checks: &mut BTreeMap<&'a str, ReplayedCheck>, change: &'a ChangeEntry, status: &str) {
+        if status.is_empty() {
+            checks.remove(change.check_id.as_str());
+        } else {
+            let condition = check_condition(&change.check_id, status);
+            checks.insert(&change.check_id, ReplayedCheck { condition, is_own: !change.service_id.is_empty() });
+        }
     }
 
     fn apply(&mut self, change: &'a ChangeEntry) {
@@ -151,7 +161,7 @@ impl<'a> ReplayedInstance<'a> {
             Self::set_check(&mut self.checks, change, &change.to);
         } else if is_removal(change) {
             self.exists = false;
-            self.checks.retain(|_, (_, is_own)| !*is_own && change.kind == PastChangeKind::Instance);
+            self.checks.retain(|_, check| !check.is_own && change.kind == PastChangeKind::Instance);
         } else if change.kind == PastChangeKind::Instance && change.what == ChangeAction::Added {
             self.exists = true;
             self.is_known = true;
@@ -159,8 +169,10 @@ impl<'a> ReplayedInstance<'a> {
     }
 
     fn state(&self) -> InstanceState {
-        match combined_condition(self.checks.values().map(|(condition, _)| *condition)) {
-            _ if !self.exists => InstanceState::Absent,
+        if !self.exists {
+            return InstanceState::Absent;
+        }
+        match combined_condition(self.checks.values().map(|check| check.condition)) {
             Condition::Passing if !self.is_known => InstanceState::Unknown,
             condition => InstanceState::Known(condition),
         }

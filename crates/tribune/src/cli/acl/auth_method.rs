@@ -115,9 +115,10 @@ fn update(arguments: &AuthMethodUpdateArguments) -> CommandResult {
         bail!("Cannot update an auth method without specifying the -name parameter");
     }
     let current: AuthMethodEntry = object::read_current(scope, &content.name)?;
-    let mut method = match no_merge {
-        true => AuthMethodEntry { method_type: current.method_type, ..AuthMethodEntry::default() },
-        false => current,
+    let mut method = if *no_merge {
+        AuthMethodEntry { method_type: current.method_type, ..AuthMethodEntry::default() }
+    } else {
+        current
     };
     content.apply_to(&mut method)?;
     object::update(scope, format, &method)

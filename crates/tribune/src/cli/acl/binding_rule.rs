@@ -112,9 +112,10 @@ fn update(arguments: &BindingRuleUpdateArguments) -> CommandResult {
     let BindingRuleUpdateArguments { id, content, no_merge, format, scope } = arguments;
     let id = object::determine_id_for_update::<BindingRuleEntry>(scope, id)?;
     let current: BindingRuleEntry = object::read_current(scope, &id)?;
-    let mut rule = match no_merge {
-        true => BindingRuleEntry { id, auth_method: current.auth_method, ..BindingRuleEntry::default() },
-        false => current,
+    let mut rule = if *no_merge {
+        BindingRuleEntry { id, auth_method: current.auth_method, ..BindingRuleEntry::default() }
+    } else {
+        current
     };
     content.apply_to(&mut rule)?;
     object::update(scope, format, &rule)

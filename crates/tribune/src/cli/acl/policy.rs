@@ -93,10 +93,8 @@ fn create(arguments: &PolicyCreateArguments) -> CommandResult {
 fn update(arguments: &PolicyUpdateArguments) -> CommandResult {
     let PolicyUpdateArguments { selector, content, no_merge, format, scope } = arguments;
     let id = selector.find::<PolicyEntry>(scope)?;
-    let mut policy = match no_merge {
-        true => PolicyEntry { id, ..PolicyEntry::default() },
-        false => object::read_current(scope, &id)?,
-    };
+    let mut policy =
+        if *no_merge { PolicyEntry { id, ..PolicyEntry::default() } } else { object::read_current(scope, &id)? };
     set_if_given(&mut policy.name, &selector.name);
     content.apply_to(&mut policy)?;
     object::update(scope, format, &policy)

@@ -109,10 +109,7 @@ fn read(arguments: &ReadArguments<ByIdOrName>) -> CommandResult {
 fn update(arguments: &RoleUpdateArguments) -> CommandResult {
     let RoleUpdateArguments { id, name, description, grants, templates, no_merge, format, scope } = arguments;
     let id = object::determine_id_for_update::<RoleEntry>(scope, id)?;
-    let mut role = match no_merge {
-        true => RoleEntry { id, ..RoleEntry::default() },
-        false => object::read_current(scope, &id)?,
-    };
+    let mut role = if *no_merge { RoleEntry { id, ..RoleEntry::default() } } else { object::read_current(scope, &id)? };
     set_if_given(&mut role.name, name);
     set_if_given(&mut role.description, description);
     GrantUpdate::MERGE.apply(&mut role.grants, grants.resolve(scope)?);

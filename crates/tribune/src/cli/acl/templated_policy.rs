@@ -102,9 +102,10 @@ impl PrintableObject for PolicyTemplateBody {
         let text = ObjectText::default().field("Name", &self.template_name);
         let text = text.field_if_set("Description", Some(&self.description));
         let variables = variables_of(&self.schema);
-        let usage = match variables.is_empty() {
-            true => format!("tribune acl token create -templated-policy {}", self.template_name),
-            false => format!("tribune acl token create -templated-policy {} -var name:VALUE", self.template_name),
+        let usage = if variables.is_empty() {
+            format!("tribune acl token create -templated-policy {}", self.template_name)
+        } else {
+            format!("tribune acl token create -templated-policy {} -var name:VALUE", self.template_name)
         };
         let text = text.list("Input variables", variables).list("Example usage", vec![usage]);
         if !meta {

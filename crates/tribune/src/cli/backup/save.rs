@@ -71,7 +71,8 @@ pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
         save(arguments, &own, source)
     });
     // Nobody watches a scheduled job, so the agent must be able to raise an alert.
-    if let Some(source) = source.filter(|_| result.is_err())
+    if result.is_err()
+        && let Some(source) = source
         && let Err(error) = source.record_failure()
     {
         eprintln!("`tribune status` will not show this failure: {error:#}");

@@ -93,17 +93,19 @@ fn to_json(node: &NodeBody) -> Value {
 }
 
 fn format_nodes(nodes: &[NodeBody], detailed: bool) -> String {
-    let header = match detailed {
-        true => row(["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"]),
-        false => row(["Node", "ID", "Address", "DC"]),
+    let header = if detailed {
+        row(["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"])
+    } else {
+        row(["Node", "ID", "Address", "DC"])
     };
     let rows = nodes.iter().map(|node| {
         let short = node.id.split('-').next().unwrap_or_default();
         let addresses = format_pairs(&node.tagged_addresses);
         let meta = format_pairs(&node.meta);
-        match detailed {
-            true => row([&node.node, &node.id, &node.address, &node.datacenter, &addresses, &meta]),
-            false => row([&node.node, short, &node.address, &node.datacenter]),
+        if detailed {
+            row([&node.node, &node.id, &node.address, &node.datacenter, &addresses, &meta])
+        } else {
+            row([&node.node, short, &node.address, &node.datacenter])
         }
     });
     align_columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())

@@ -103,7 +103,8 @@ async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, i
     };
     // An operator may already have run the command there.
     let is_following = other.details.as_ref().is_some_and(|details| details.primary == primary) && !other.is_cut_off();
-    FollowOutcome { datacenter: other.name.clone(), failure: failure.filter(|_| !is_following), has_refused }
+    let failure = if is_following { None } else { failure };
+    FollowOutcome { datacenter: other.name.clone(), failure, has_refused }
 }
 
 fn describe_cleanup(primary: &str, lost: &str) -> String {

@@ -16,12 +16,13 @@ pub(in crate::cli) fn cells(datacenter: &DatacenterBody, now: Timestamp) -> Vec<
     let certificate_end = details.certificate_expires.and_then(|end| end.parse::<Timestamp>().ok());
     let trust = datacenter.limited_trust().map(|trust| format!(" ({trust})")).unwrap_or_default();
     let drain = if datacenter.drained { " (drained)" } else { "" };
+    let round_trip = if datacenter.is_local() { None } else { datacenter.round_trip };
     let cells = [
         Some(datacenter.name.clone()),
         Some(format!("{}{trust}{drain}", datacenter.state)),
         datacenter.since.parse().ok().map(|since| format_age(since, now)),
         (datacenter.servers > 0).then(|| format!("{} of {}", datacenter.servers_alive, datacenter.servers)),
-        datacenter.round_trip.filter(|_| !datacenter.is_local()).map(|seconds| format!("{:.0} ms", seconds * 1000.0)),
+        round_trip.map(|seconds| format!("{:.0} ms", seconds * 1000.0)),
         Some(details.primary),
         Some(details.version),
         certificate_end.map(|end| end.strftime("%Y-%m-%d").to_string()),

@@ -39,10 +39,12 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
 }
 
 fn cells(&ServiceWithVerdict { summary, status }: &ServiceWithVerdict<'_>, now: Timestamp) -> Vec<String> {
-    let since = match summary.status_since().and_then(|since| since.parse().ok()) {
-        _ if ServiceVerdict::of(summary) == ServiceVerdict::Healthy => String::new(),
-        Some(since) => format_age(since, now),
-        None => "unknown".to_owned(),
+    let since = if ServiceVerdict::of(summary) == ServiceVerdict::Healthy {
+        String::new()
+    } else if let Some(since) = summary.status_since().and_then(|since| since.parse().ok()) {
+        format_age(since, now)
+    } else {
+        "unknown".to_owned()
     };
     let counts = [summary.passing, summary.warning, summary.critical, summary.maintenance].map(|it| it.to_string());
     [summary.name.clone(), status.to_owned(), since].into_iter().chain(counts).collect()

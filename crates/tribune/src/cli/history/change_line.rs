@@ -79,11 +79,15 @@ impl ChangePrinter {
     /// Describes a change.
     fn describe(&self, change: &PastChangeBody, has_colors: bool) -> String {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
-        let status = |status: &str| match status {
-            _ if !has_colors => status.to_owned(),
-            "passing" => colored(GREEN, status),
-            "warning" => colored(YELLOW, status),
-            _ => colored(RED, status),
+        let status = |status: &str| {
+            if !has_colors {
+                return status.to_owned();
+            }
+            match status {
+                "passing" => colored(GREEN, status),
+                "warning" => colored(YELLOW, status),
+                _ => colored(RED, status),
+            }
         };
         let action = change.what.to_string();
         match change.kind {
@@ -101,17 +105,7 @@ impl ChangePrinter {
                 join_details(&turned, &[name, FailureCause::of(&text(&change.output)).to_string()])
             }
             PastChangeKind::Key => {
-                let value = match (&change.value, change.value_bytes) {
-                    _ if self.shows_diffs => String::new(),
-                    (Some(value), _) => show_value(value),
-                    (None, Some(bytes)) => format!("{bytes} bytes"),
-                    (None, None) => match &change.withheld {
-                        Some(reason) => format!("({})", reason.describe()),
-                        None => {
-                            change.previous.as_ref().map(|old| format!("was {}", show_value(old))).unwrap_or_default()
-                        }
-                    },
-                };
+                let value = if self.shows_diffs { String::new() } else { describe_key_value(change) };
                 let session = change.session.as_ref().map(|session| format!("session {session}")).unwrap_or_default();
                 join_details(&action, &[session, value])
             }
@@ -204,6 +198,18 @@ fn join_details(action: &str, details: &[String]) -> String {
 
 fn first_line(text: &str) -> String {
     text.trim().lines().next().unwrap_or_default().to_owned()
+}
+
+/// Describes the value of a changed key, or as much of it as the change includes.
+fn describe_key_value(change: &PastChangeBody) -> String {
+    match (&change.value, change.value_bytes) {
+        (Some(value), _) => show_value(value),
+        (None, Some(bytes)) => format!("{bytes} bytes"),
+        (None, None) => match &change.withheld {
+            Some(reason) => format!("({})", reason.describe()),
+            None => change.previous.as_ref().map(|old| format!("was {}", show_value(old))).unwrap_or_default(),
+        },
+    }
 }
 
 fn show_value(base64: &str) -> String {

@@ -53,21 +53,32 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
         return succeed_with_data(entries.join("\n"));
     }
     if arguments.keys {
-        let separator = if arguments.recurse { "" } else { arguments.separator.as_str() };
-        let names = list(&arguments.scope, key, kv::list_names(key, separator))?;
-        if arguments.format.is_json() {
-            return succeed_with_json(&names);
-        }
-        return succeed_with_data(names.iter().map(|name| format!("{name}\n")).collect::<String>());
+        return show_names(arguments, key);
     }
     if arguments.recurse {
-        let pairs = list(&arguments.scope, key, kv::get_tree(key))?;
-        if arguments.format.is_json() {
-            return succeed_with_json(&pairs);
-        }
-        return succeed_with_data(format_tree(&pairs, arguments));
+        return show_tree(arguments, key);
     }
+    show_key(arguments, key)
+}
 
+fn show_names(arguments: &KvGetArguments, prefix: &str) -> CommandResult {
+    let separator = if arguments.recurse { "" } else { arguments.separator.as_str() };
+    let names = list(&arguments.scope, prefix, kv::list_names(prefix, separator))?;
+    if arguments.format.is_json() {
+        return succeed_with_json(&names);
+    }
+    succeed_with_data(names.iter().map(|name| format!("{name}\n")).collect::<String>())
+}
+
+fn show_tree(arguments: &KvGetArguments, prefix: &str) -> CommandResult {
+    let pairs = list(&arguments.scope, prefix, kv::get_tree(prefix))?;
+    if arguments.format.is_json() {
+        return succeed_with_json(&pairs);
+    }
+    succeed_with_data(format_tree(&pairs, arguments))
+}
+
+fn show_key(arguments: &KvGetArguments, key: &str) -> CommandResult {
     let Some(pair) = arguments.scope.query(QUERY_FAILURE, kv::get(key))?.0 else {
         bail!("Error! No key exists at: {key}");
     };

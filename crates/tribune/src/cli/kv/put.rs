@@ -84,16 +84,27 @@ fn apply_conditions(arguments: &KvPutArguments, put: KvPutRequest) -> anyhow::Re
 }
 
 fn result_message(arguments: &KvPutArguments, key: &str, written: bool) -> anyhow::Result<String> {
-    Ok(match written {
-        false if arguments.cas && matches!(arguments.modify_index, None | Some(0)) => {
-            bail!("Error! Did not write to {key}: CAS performed with index=0 and key already exists.")
-        }
-        false if arguments.cas => bail!("Error! Did not write to {key}: CAS failed"),
-        false if arguments.acquire => bail!("Error! Did not acquire lock"),
-        false if arguments.release => bail!("Error! Did not release lock"),
-        false => bail!("Error! Did not write to {key}"),
-        true if arguments.acquire => format!("Success! Lock acquired on: {key}\n"),
-        true if arguments.release => format!("Success! Lock released on: {key}\n"),
-        true => format!("Success! Data written to: {key}\n"),
-    })
+    if written {
+        let success = if arguments.acquire {
+            format!("Success! Lock acquired on: {key}\n")
+        } else if arguments.release {
+            format!("Success! Lock released on: {key}\n")
+        } else {
+            format!("Success! Data written to: {key}\n")
+        };
+        return Ok(success);
+    }
+    if arguments.cas && matches!(arguments.modify_index, None | Some(0)) {
+        bail!("Error! Did not write to {key}: CAS performed with index=0 and key already exists.");
+    }
+    if arguments.cas {
+        bail!("Error! Did not write to {key}: CAS failed");
+    }
+    if arguments.acquire {
+        bail!("Error! Did not acquire lock");
+    }
+    if arguments.release {
+        bail!("Error! Did not release lock");
+    }
+    bail!("Error! Did not write to {key}")
 }

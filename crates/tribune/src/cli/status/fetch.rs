@@ -9,6 +9,7 @@ use serde_json::value::RawValue;
 use tokio::time::timeout;
 use tribune_api::agent::AgentFacts;
 use tribune_api::diagnosis::{AclCopy, ClusterStatus, QueryFailure, StatusQuery, StatusResponses, StatusSource};
+use tribune_api::takeover::TakeoverRoute;
 use tribune_client::{ApiQuery, Client, Error, agent, operator, status, takeover};
 
 use crate::cli::backup::open_source;
@@ -33,11 +34,7 @@ struct AgentSource<'a> {
 /// Later failures are recorded in the status.
 pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> anyhow::Result<ClusterStatus> {
     client.resolve_agents().await;
-    let takeover = match fetch(client, takeover::route(), None).await {
-        // Tribune serves nothing here, for example because Consul is in charge.
-        Err(QueryFailure { status: Some(503), reason }) => anyhow::bail!("Error: {reason}."),
-        route => route.ok().filter(|route| !route.finished),
-    };
+    let takeover = query_takeover(client).await?;
     let mut route_only = ClusterStatus { takeover, ..ClusterStatus::default() };
     if route_only.is_proxied() {
         route_only.has_leader = takeover.is_some_and(|route| !route.paused)
@@ -70,7 +67,17 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
     };
     let source = AgentSource { client, remote, has_leader: known.has_leader };
     let responses = Box::pin(known.collect(&source)).await;
-    Ok(ClusterStatus { takeover: takeover.filter(|_| remote.is_none()), ..responses.into() })
+    let takeover = if remote.is_none() { takeover } else { None };
+    Ok(ClusterStatus { takeover, ..responses.into() })
+}
+
+/// Returns the agent's route if it takes part in a takeover that is not finished.
+async fn query_takeover(client: &Client) -> anyhow::Result<Option<TakeoverRoute>> {
+    match fetch(client, takeover::route(), None).await {
+        // Tribune serves nothing here, for example because Consul is in charge.
+        Err(QueryFailure { status: Some(503), reason }) => anyhow::bail!("Error: {reason}."),
+        route => Ok(route.ok().filter(|route| !route.finished)),
+    }
 }
 
 impl StatusSource for AgentSource<'_> {

@@ -49,11 +49,18 @@ pub(super) struct SimulatedMembers {
 }
 
 struct Roster {
-    /// The identity of each member by its key, and whether it is in the third that fails.
-    members: HashMap<[u8; 8], (Peer, bool)>,
+    /// The members by their keys.
+    members: HashMap<[u8; 8], SimulatedMember>,
     /// The response to a join.
     state: Vec<u8>,
     has_third_failed: AtomicBool,
+}
+
+#[derive(Clone, Copy)]
+struct SimulatedMember {
+    peer: Peer,
+    /// Whether the member is in the third that fails.
+    fails: bool,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -99,7 +106,7 @@ impl SimulatedMembers {
     /// Silences every third member, and returns their number.
     pub(super) fn fail_third(&self) -> usize {
         self.roster.has_third_failed.store(true, Ordering::Relaxed);
-        self.roster.members.values().filter(|(_, fails)| *fails).count()
+        self.roster.members.values().filter(|member| member.fails).count()
     }
 }
 
@@ -112,13 +119,17 @@ impl Roster {
         // No wanted metadata, Lamport time 0, no events, no wanted events, and no keyring.
         let rest = [0_u8; 5];
         let state = postcard::to_stdvec(&(PUSH_PULL, peers[0], &metadata[0], records, &metadata, rest))?;
-        let members = peers.iter().enumerate().map(|(number, peer)| (peer.key, (*peer, number % 3 == 1))).collect();
+        let members = peers
+            .iter()
+            .enumerate()
+            .map(|(number, peer)| (peer.key, SimulatedMember { peer: *peer, fails: number % 3 == 1 }))
+            .collect();
         Ok(Self { members, state, has_third_failed: AtomicBool::new(false) })
     }
 
     /// Returns the member with this key, unless it has failed.
     fn responding(&self, key: &[u8; 8]) -> Option<Peer> {
-        let (peer, fails) = *self.members.get(key)?;
+        let SimulatedMember { peer, fails } = *self.members.get(key)?;
         let has_failed = fails && self.has_third_failed.load(Ordering::Relaxed);
         (!has_failed).then_some(peer)
     }

@@ -137,7 +137,8 @@ async fn respond(
 
     let response = server.send_request(Request::from_parts(head, Full::new(body))).await?;
     // The link stays up, so that requests keep coming.
-    let forgery = state.lock().unwrap().forgery.filter(|_| !["/rpc/link", "/rpc/ping"].contains(&path.as_str()));
+    let is_link = ["/rpc/link", "/rpc/ping"].contains(&path.as_str());
+    let forgery = if is_link { None } else { state.lock().unwrap().forgery };
     let Some(forgery) = forgery else { return Ok(response.map(UnsyncBoxBody::new)) };
     state.lock().unwrap().forged += usize::from(path.starts_with("/v1/"));
     forge(forgery, &response, state)

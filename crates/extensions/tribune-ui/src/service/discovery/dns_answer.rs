@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use tokio::time::timeout;
 use tribune_api::health::HealthEntry;
 
+use super::DiscoveryPart;
 use crate::agent_dns::{SrvAnswer, SrvAnswerRecord, SrvStatus};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, grouped};
@@ -40,32 +41,38 @@ struct VisibleAnswer<'a> {
     has_failed_record: bool,
 }
 
-/// Renders the result of `lookup`. Also returns whether that is about to change.
+/// Renders the result of `lookup`.
 pub(super) async fn render(
     request: &PageRequest,
     lookup: BoxFuture<'static, Option<SrvAnswer>>,
     instances: &[HealthEntry],
     freshness: DataFreshness,
-) -> (Markup, bool) {
+) -> DiscoveryPart {
     let wait = if freshness == DataFreshness::NoServers { OUTAGE_ANSWER_WAIT } else { ANSWER_WAIT };
     let answer = match timeout(wait, lookup).await {
         Ok(Some(answer)) => answer,
-        Ok(None) => return (html! { p.remark { "The answer is unknown: another DNS server gives it." } }, false),
-        Err(_) => return (html! { p.remark { "DNS has not answered yet." } }, true),
+        Ok(None) => {
+            let text = "The answer is unknown: another DNS server gives it.";
+            return DiscoveryPart::settled(html! { p.remark { (text) } });
+        }
+        Err(_) => {
+            return DiscoveryPart { markup: html! { p.remark { "DNS has not answered yet." } }, is_pending: true };
+        }
     };
     let visible = match VisibleAnswer::load(request, answer, instances).await {
         Ok(visible) => visible,
         Err(failure) => {
             let text = "The answer is not shown, because it is unknown whether your token may read it: ";
-            return (html! { p.remark { (text) (failure.text) } }, failure.status.is_server_error());
+            let markup = html! { p.remark { (text) (failure.text) } };
+            return DiscoveryPart { markup, is_pending: failure.status.is_server_error() };
         }
     };
 
     if !visible.may_show_status(freshness).await {
         let text = "The answer is not shown, because your token sees none of the instances that it may be about.";
-        return (html! { p.remark { (text) } (visible.misreading()) }, false);
+        return DiscoveryPart::settled(html! { p.remark { (text) } (visible.misreading()) });
     }
-    (visible.render(freshness), visible.lags_behind())
+    DiscoveryPart { markup: visible.render(freshness), is_pending: visible.lags_behind() }
 }
 
 impl<'a> VisibleAnswer<'a> {

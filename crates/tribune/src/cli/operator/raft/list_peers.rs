@@ -46,9 +46,11 @@ fn format_peers(servers: &[RaftServerBody]) -> String {
 }
 
 fn format_lag(server: &RaftServerBody, furthest: Option<u64>) -> String {
+    if server.leader {
+        return "-".to_owned();
+    }
     let behind = furthest.zip(server.last_index).map(|(furthest, last)| furthest.saturating_sub(last));
     match behind {
-        _ if server.leader => "-".to_owned(),
         None => UNKNOWN.to_owned(),
         Some(1) => "1 commit".to_owned(),
         Some(behind) => format!("{behind} commits"),
