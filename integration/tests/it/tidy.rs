@@ -1,5 +1,8 @@
 //! Rules for the sources that a compiler does not check.
 
+mod control_flow;
+mod habits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
