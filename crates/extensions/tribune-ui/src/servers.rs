@@ -67,7 +67,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let body = html! {
         div.heading { h1 { "Servers" } p.muted { (tolerance(failures, servers.len())) } }
         section.panel {
-            table.list.stacked {
+            table.list.stacked.servers {
                 thead { tr {
                     th { "Server" } th { "Address" } th { "Role" } th.wide { "Lag" } th { "Disk" } th.wide { "Version" }
                     th.wide { "Certificate expires" }
@@ -169,7 +169,7 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
                 @else { (condition.since("Down", since.of(&liveness), request.now)) }
             }
             td.wide { @if let Some(lag) = lag { (counted(usize::try_from(lag).unwrap_or(usize::MAX), "entry", "entries")) } }
-            td.one-piece { @if let Some(disk) = &server.disk { (disk_usage(disk)) } }
+            td { @if let Some(disk) = &server.disk { (disk_usage(disk)) } }
             td.wide { (server.version) }
             td.wide.one-piece {
                 @match server.certificate_expires.as_deref().and_then(|end| end.parse().ok()) {

@@ -170,7 +170,7 @@ impl ChangeEntry {
             },
             PastChangeKind::Node => html! { "Node " (node()) " " (verb(&self.what)) },
             PastChangeKind::Key => {
-                html! { "Key " a href=(request.link_below("kv", &self.key)) { (self.key) } " was " (self.action()) }
+                html! { "Key " a href=(crate::key::name::link(request, &self.key)) { (self.key) } " was " (self.action()) }
             }
             PastChangeKind::Session => html! {
                 "Session " @if self.session_name.is_empty() { code { (self.session) } } @else { (self.session_name) }

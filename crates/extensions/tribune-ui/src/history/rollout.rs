@@ -154,7 +154,8 @@ impl HistoryLine {
             ol.steps { @for change in shown.iter().rev() { li { (clock(change)) " " (change.sentence(request)) } } }
             @if let Some(next) = omitted.last() {
                 @let filters = [("service", next.service.as_str()), ("before", next.cursor.as_str()), ("fold", "no")];
-                (more_link(&link(request, &filters), omitted.len(), !self.is_partial))
+                // The checks of the instances on other pages have not been read.
+                (more_link(&link(request, &filters), omitted.len(), false))
             }
         }
     }

@@ -139,7 +139,7 @@ impl EditDraft for KeyDraft {
 
     fn links(request: &PageRequest) -> EditorLinks {
         let name = request.name();
-        EditorLinks { action: request.link_below("kv-save", name), back: request.link_below("kv", name) }
+        EditorLinks { action: request.link_below("kv-save", name), back: super::name::link(request, name) }
     }
 
     fn page(&self, request: &PageRequest, step: EditStep, form: Markup) -> Content {

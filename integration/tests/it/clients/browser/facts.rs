@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tribune_integration::step::wait;
 use tribune_integration::{
     Browser, ClusterSettings, Federation, FederationSettings, LinkCondition, Member, NodeSettings, Request,
-    TestCluster, TestNode, merge_json,
+    TestCluster, TestNode, free_port, merge_json,
 };
 
 use super::assert_readable;
@@ -73,6 +73,7 @@ fn clients_of(agent: &TestNode, service: &str) -> Value {
 fn discovery_shows_the_answer_of_dig_for_any_name() {
     let mut configuration = json!({"dns_config": {"only_passing": true, "service_ttl": {"web": "5s"}}});
     merge_json(&mut configuration, &with_ui());
+    merge_json(&mut configuration, &json!({"ports": {"http": free_port().unwrap()}}));
     let mut node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     for service in ["pay.v2", "web", "-f x", "café"] {
         register(&node, "n1", service, "passing");
@@ -92,7 +93,9 @@ fn discovery_shows_the_answer_of_dig_for_any_name() {
     assert_readable(&browser, [page(&node, "dc1/services/pay.v2")]);
 
     node.configure(&json!({"ports": {"dns": -1}})).unwrap();
-    node.restart().unwrap();
+    node.kill().unwrap();
+    node.relaunch().unwrap();
+    wait("the agent has restarted", || node.json("/v1/catalog/service/web").map(drop));
     browser.open(&page(&node, "dc1/services/web")).unwrap();
     assert!(!browser.wait_for_text("aside", "This agent has no DNS port").unwrap().contains("dig"));
 }

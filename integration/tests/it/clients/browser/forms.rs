@@ -1,8 +1,9 @@
 //! Forms survive an expired login, a restart and a double click, and errors say what to do.
 
+use anyhow::Context as _;
 use serde_json::{Value, json};
 use tribune_integration::machine::Machine;
-use tribune_integration::{Browser, eventually};
+use tribune_integration::{Browser, Request, eventually};
 
 use crate::LIMIT;
 
@@ -58,10 +59,11 @@ impl Console {
     }
 
     fn has_value(&self, key: &str, expected: &str) {
-        eventually(&format!("{key} is saved"), LIMIT, || {
-            Ok(self.server.run_as_root(&format!("kv get {key}")).is_ok_and(|value| value.trim_end() == expected))
-        })
-        .unwrap();
+        let read =
+            Request::new("GET", &format!("/v1/kv/{key}?raw")).header("X-Consul-Token", &self.server.management_token());
+        eventually(&format!("{key} is saved"), LIMIT, || Ok(read.send(self.server.http())?.text() == expected))
+            .with_context(|| format!("the page shows: {:?}", self.browser.text("body")))
+            .unwrap();
     }
 
     fn tokens(&self, description: &str) -> Vec<Value> {

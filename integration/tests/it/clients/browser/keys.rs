@@ -4,7 +4,7 @@ mod imports;
 mod names;
 
 use serde_json::{Value, json};
-use tribune_integration::{Browser, NodeSettings, Request, TestNode, eventually};
+use tribune_integration::{Browser, NodeSettings, Ready, Request, TestNode, eventually};
 
 use super::{address, assert_readable};
 use crate::LIMIT;
@@ -23,9 +23,16 @@ impl KeyConsole {
         let tokens = json!({"initial_management": MANAGEMENT, "agent": MANAGEMENT});
         let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
         let configuration = json!({"ui_config": {"enabled": true}, "acl": acl});
-        let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+        let node =
+            TestNode::start_with(NodeSettings { configuration, ready: Ready::Responding, ..NodeSettings::default() })
+                .unwrap();
         let console = Self { browser: Browser::start(node.dir()).unwrap(), node };
         console.browser.set_viewport(1280, false).unwrap();
+        let own_node = || Request::new("GET", "/v1/health/node/scenario").header("X-Consul-Token", MANAGEMENT);
+        eventually("the server is in the catalog", LIMIT, || {
+            Ok(own_node().send(console.node.http())?.text().contains("serfHealth"))
+        })
+        .unwrap();
         console.log_in(MANAGEMENT);
         console
     }

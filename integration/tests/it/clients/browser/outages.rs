@@ -146,8 +146,8 @@ fn every_page_counts_all_instances_of_a_deployment() {
     assert!(browser.wait_for_text(".changes", "Key earlier").unwrap().contains(deployment));
 
     browser.click(deployment).unwrap();
-    browser.click("950 more").unwrap();
-    browser.wait_for_text(".changes", "web-474 was registered").unwrap();
+    browser.run("document.querySelector('.steps + a').click()").unwrap();
+    browser.wait_for_text(".changes:not(:has(.steps))", "web-440 was registered").unwrap();
     browser.open(&pages[1]).unwrap();
     browser.click("460 more instances").unwrap();
     browser.wait_for_text(".timeline", "40 previous instances 420 more instances").unwrap();

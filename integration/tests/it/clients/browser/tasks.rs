@@ -311,7 +311,7 @@ impl Console {
         self.sees("aside", "Datacenter dc2 has been unreachable for");
         self.open("dc2");
         self.sees(".notice", "Showing cached data from");
-        self.sees(".notice.outage", "Check its servers and the network");
+        self.sees(".notice.outage", "with a token that has operator:read");
         for page in ["dc2/services", "dc2/services/web"] {
             self.open(page);
             let text = self.sees(".notice", "dc2 has been unreachable for");

@@ -1,7 +1,7 @@
 //! An open page stays current or says that it is not, and never takes away what the user is working on.
 
 use serde_json::json;
-use tribune_integration::{Browser, NodeSettings, Request, TestNode, eventually};
+use tribune_integration::{Browser, NodeSettings, Ready, Request, TestNode, eventually, free_port};
 
 use super::{deregister, register, start};
 use crate::LIMIT;
@@ -97,8 +97,10 @@ fn a_dialog_outlasts_its_subject() {
 fn typed_text_outlasts_a_restart_and_the_page_resumes_after_a_login() {
     let tokens = json!({"initial_management": MANAGEMENT, "agent": MANAGEMENT});
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
-    let configuration = json!({"acl": acl, "ui_config": {"enabled": true}});
-    let mut node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    let configuration = json!({"acl": acl, "ui_config": {"enabled": true}, "ports": {"http": free_port().unwrap()}});
+    let mut node =
+        TestNode::start_with(NodeSettings { configuration, ready: Ready::Responding, ..NodeSettings::default() })
+            .unwrap();
     let write = |node: &TestNode, value: &str| {
         let request = || Request::new("PUT", "/v1/kv/limit").header("X-Consul-Token", MANAGEMENT).body(value);
         eventually("the key is written", LIMIT, || Ok(request().send(node.http())?.status == 200)).unwrap();
