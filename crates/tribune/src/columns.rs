@@ -1,6 +1,7 @@
 //! Text table formatting for commands and the demo.
 
 use tribune_core::is_terminal_control;
+use unicode_width::UnicodeWidthStr as _;
 
 /// A longer cell is truncated, unless it is in the last column, because it would widen every row. A DNS name fits.
 const CELL_CHARACTERS_MAX: usize = 256;
@@ -18,7 +19,7 @@ pub(crate) fn align_columns_with_gap(rows: &[Vec<String>], gap: usize) -> String
         if column + 1 == count { replace_controls(cell) } else { shorten(cell, CELL_CHARACTERS_MAX) }
     };
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().enumerate().map(show).collect()).collect();
-    let length = |cell: Option<&String>| cell.map_or(0, |text| text.chars().count());
+    let length = |cell: Option<&String>| cell.map_or(0, |text| text.width());
     let widths: Vec<usize> =
         (0..count).map(|column| rows.iter().map(|row| length(row.get(column))).max().unwrap_or(0)).collect();
 
@@ -29,12 +30,18 @@ pub(crate) fn align_columns_with_gap(rows: &[Vec<String>], gap: usize) -> String
         for (cell, width) in row.iter().zip(&widths) {
             line.push_str(&" ".repeat(padding));
             line.push_str(cell);
-            padding = width - cell.chars().count() + gap;
+            padding = width - cell.width() + gap;
         }
         text.push_str(line.trim_end());
         text.push('\n');
     }
     text
+}
+
+/// Appends spaces until `text` fills `width` columns of a terminal. `format!` counts characters instead, although a
+/// Chinese one takes two columns.
+pub(crate) fn pad(text: &str, width: usize) -> String {
+    format!("{text}{}", " ".repeat(width.saturating_sub(text.width())))
 }
 
 /// Replaces control characters with spaces, so that text stays on its line and has the width of its characters.
@@ -57,9 +64,9 @@ pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     for (position, &word) in words.iter().enumerate() {
         // A quoted command starts a new line if it then fits, so that it can be copied.
         let quotation = quotation_width(&words[position..]).filter(|quotation| *quotation <= width);
-        let needed = quotation.unwrap_or_else(|| word.chars().count());
+        let needed = quotation.unwrap_or_else(|| word.width());
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + needed <= width => {
+            Some(line) if line.width() + 1 + needed <= width => {
                 line.push(' ');
                 line.push_str(word);
             }
@@ -76,7 +83,7 @@ fn quotation_width(words: &[&str]) -> Option<usize> {
         return None;
     }
     let last = rest.iter().position(|word| word.contains('`'))?;
-    Some(first.chars().count() + rest[..=last].iter().map(|word| 1 + word.chars().count()).sum::<usize>())
+    Some(first.width() + rest[..=last].iter().map(|word| 1 + word.width()).sum::<usize>())
 }
 
 #[cfg(test)]
@@ -100,6 +107,13 @@ mod tests {
         let table = align_columns(&[row([&long, "a\nb"]), row(["c", &long])]);
         let expected = format!("{}…  a b\nc{}  {long}\n", &long[..256], " ".repeat(256));
         assert!(table == expected);
+    }
+
+    #[test]
+    fn a_wide_character_takes_two_columns() {
+        assert_eq!(align_columns(&[row(["订单", "a"]), row(["web", "b"])]), "订单  a\nweb   b\n");
+        assert_eq!(wrap_text("订单 支付", 8), ["订单", "支付"]);
+        assert_eq!(pad("订单", 6), "订单  ");
     }
 
     #[test]

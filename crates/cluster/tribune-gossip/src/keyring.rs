@@ -222,7 +222,7 @@ impl Keyring {
 /// Returns a short identifier for a key that does not reveal the key.
 pub(crate) fn fingerprint(key: &str) -> String {
     let digest = digest(&SHA256, key.trim().as_bytes());
-    digest.as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest.as_ref()[..4])
 }
 
 /// Generates a random 32-byte AES-256 key, encoded as base64.

@@ -148,7 +148,7 @@ pub(crate) fn cluster_id(datacenter: &str, servers: &[String]) -> String {
     servers.sort_unstable();
     let text = format!("cluster\n{datacenter}\n{}\n", servers.join("\n"));
     let digest = Sha256::digest(text.as_bytes());
-    digest.iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest[..ID_BYTES])
 }
 
 /// Returns the new id of a cluster whose membership was manually reset to these servers. It differs from the old id, so

@@ -133,7 +133,7 @@ pub(crate) fn hash_state(state: &State) -> String {
             Err(error) => hasher.update(error.to_string().as_bytes()),
         }
     }
-    hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hasher.finish())
 }
 
 #[cfg(test)]

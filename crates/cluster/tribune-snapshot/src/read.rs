@@ -11,7 +11,6 @@ use tribune_core::format_bytes;
 use tribune_core::state::SnapshotRecord;
 
 use super::consul::{self, ConsulOrigin};
-use super::write::to_hex;
 use super::{
     ARCHIVE_VERSION, ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_FILE, STATE_MAGIC, SUMS_FILE,
 };
@@ -384,7 +383,7 @@ impl<'a> HashingReader<'a> {
 
     /// Returns the SHA-256 of what has been read.
     pub(super) fn into_hex(self) -> String {
-        to_hex(&self.hasher.finalize())
+        hex::encode(self.hasher.finalize())
     }
 }
 

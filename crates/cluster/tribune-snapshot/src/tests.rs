@@ -57,7 +57,7 @@ pub(super) fn summed(mut files: Files) -> Files {
     files.retain(|(name, _)| name != SUMS_FILE);
     let sums = files.iter().map(|(name, bytes)| {
         use sha2::Digest;
-        format!("{}  {name}\n", write::to_hex(&sha2::Sha256::digest(bytes)))
+        format!("{}  {name}\n", hex::encode(sha2::Sha256::digest(bytes)))
     });
     let sums: String = sums.collect();
     files.push((SUMS_FILE.to_owned(), sums.into_bytes()));

@@ -81,11 +81,7 @@ fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
 }
 
 pub(super) fn sha256_hex(bytes: &[u8]) -> String {
-    to_hex(&Sha256::digest(bytes))
-}
-
-pub(super) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(bytes))
 }
 
 fn write_failure(error: io::Error) -> ArchiveError {

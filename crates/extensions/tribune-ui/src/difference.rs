@@ -43,7 +43,7 @@ fn readable(value: &[u8]) -> String {
     if let Some(text) = as_text(value) {
         return text.to_owned();
     }
-    let checksum: String = digest(&SHA256, value).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let checksum = hex::encode(digest(&SHA256, value));
     format!("({}, SHA-256 {checksum})", describe_bytes(value))
 }
 

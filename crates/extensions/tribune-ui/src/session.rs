@@ -79,7 +79,7 @@ impl FormToken {
 /// name.
 pub(crate) fn cookie_name(config: &Config) -> String {
     let hash = digest(&SHA256, format!("{}.{}", config.node, config.datacenter).as_bytes());
-    let suffix: String = hash.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let suffix = hex::encode(&hash.as_ref()[..4]);
     format!("tribune_session_{suffix}")
 }
 

@@ -197,7 +197,7 @@ fn restore_id(chunks: &[Bytes], index: Index) -> String {
         hasher.update(chunk);
     }
     hasher.update(index.0.to_le_bytes());
-    hasher.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hasher.finalize()[..16])
 }
 
 fn preparation_error(error: std::io::Error) -> ClusterAdminError {

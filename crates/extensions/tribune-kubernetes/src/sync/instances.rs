@@ -108,7 +108,7 @@ fn validate(record: &NodeService, count: usize) -> Result<(), String> {
 fn backend_hash(service: &Service, address: &str) -> String {
     let digest =
         Sha256::digest(format!("{}/{}/{address}", service.namespace().unwrap_or_default(), service.name_any()));
-    digest[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest[..6])
 }
 
 /// The choice of an instance's default port.

@@ -222,7 +222,7 @@ fn new_service(name: &str, kind: &str) -> Service {
 /// The name depends only on the arguments, so a slice that the cache does not show yet is not created twice.
 fn new_slice(service: &str, shape: &SliceShape, taken: &mut BTreeSet<String>) -> EndpointSlice {
     let digest = Sha256::digest(format!("{shape:?}"));
-    let hash: String = digest[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&digest[..4]);
     let name = (0..u32::MAX).map(|number| format!("{service}-{hash}-{number}")).find(|name| taken.insert(name.clone()));
     let metadata = labeled(name.unwrap_or_default(), &[(SERVICE_NAME_LABEL, service), SLICE_MANAGED_BY]);
     EndpointSlice { metadata, address_type: shape.0.clone(), endpoints: Vec::new(), ports: None }

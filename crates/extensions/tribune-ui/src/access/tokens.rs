@@ -142,7 +142,7 @@ fn accessor_for(fields: &QueryParameters) -> String {
     let mut input = fields.clone();
     input.remove(FORM_FIELD);
     let hash = digest(&SHA256, input.encode_sorted().as_bytes());
-    let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(hash);
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..32]].join("-")
 }
 

@@ -178,7 +178,8 @@ pub(crate) fn authority_params(request: &CaRequest, key: &KeyPair) -> Result<Cer
     let mut params = params_valid_for(request.days)?;
     let domain = identity::normalize_domain(&request.domain);
     // Make the name unique, so that the old and new CA are distinguishable during a rotation.
-    let drawn: String = key.public_key_raw().iter().rev().take(6).map(|byte| format!("{byte:02x}")).collect();
+    let public_key = key.public_key_raw();
+    let drawn = hex::encode(&public_key[public_key.len() - 6..]);
     let default_name = || format!("Tribune Agent CA {drawn}");
     let name = request.common_name.clone().unwrap_or_else(default_name);
     params.distinguished_name.push(DnType::CommonName, name);

@@ -133,7 +133,7 @@ impl ObjectText {
 fn hex_of_base64(text: &str) -> String {
     use base64::Engine as _;
     let bytes = base64::engine::general_purpose::STANDARD.decode(text);
-    bytes.map_or_else(|_| text.to_owned(), |bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    bytes.map_or_else(|_| text.to_owned(), hex::encode)
 }
 
 /// Formats a timestamp like Consul's commands.

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use tribune_client::{ApiQuery, catalog};
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::parse_pair;
 use crate::cli::output::{CommandResult, OutputFormat, replace_controls, succeed_with, succeed_with_json};
+use crate::columns::pad;
 
 /// Number of spaces between the longest name and the tags.
 const GAP: usize = 6;
@@ -62,10 +64,14 @@ fn apply_filters<T>(query: ApiQuery<T>, arguments: &CatalogServicesArguments) ->
 
 /// Formats one service per line. As in Consul, only the last line has its trailing spaces trimmed.
 fn format_services(services: TagsByService, with_tags: bool) -> String {
-    let width = services.keys().map(|name| name.chars().count()).max().unwrap_or(0) + GAP;
+    let width = services.keys().map(|name| name.width()).max().unwrap_or(0) + GAP;
     let line = |(name, mut tags): (String, Vec<String>)| {
         tags.sort_unstable();
-        if with_tags { format!("{name:width$}{}\n", replace_controls(&tags.join(","))) } else { format!("{name}\n") }
+        if with_tags {
+            format!("{}{}\n", pad(&name, width), replace_controls(&tags.join(",")))
+        } else {
+            format!("{name}\n")
+        }
     };
     let text: String = services.into_iter().map(line).collect();
     format!("{}\n", text.trim_end())

@@ -7,9 +7,11 @@ use jiff::tz::TimeZone;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::invitation::describe_invitation_change;
 use tribune_client::history::{AuthorBody, PastChangeBody, PastChangeKind};
+use unicode_width::UnicodeWidthStr as _;
 
 use super::value_diff::diff_lines;
 use crate::cli::output::{printable, replace_controls};
+use crate::columns::pad;
 
 /// Subjects, and descriptions that an author follows, are aligned up to this width.
 const COLUMN_WIDTH_MAX: usize = 48;
@@ -37,7 +39,7 @@ impl ChangePrinter {
     /// Formats one line per change, and its diff if those are shown.
     pub(super) fn render(&mut self, changes: &[PastChangeBody]) -> String {
         let changes: Vec<_> = changes.iter().filter(|change| !is_ended_maintenance(change)).collect();
-        let width = |text: String| text.chars().count().min(COLUMN_WIDTH_MAX);
+        let width = |text: String| text.width().min(COLUMN_WIDTH_MAX);
         for change in &changes {
             self.subject_width = self.subject_width.max(width(subject(change)));
             if change.author.is_some() {
@@ -49,10 +51,10 @@ impl ChangePrinter {
 
     fn render_change(&self, change: &PastChangeBody) -> String {
         let time = self.format_time(&change.time);
-        let width = self.subject_width;
-        let mut text = format!("{time}  {:width$}  {}", subject(change), self.describe(change, self.has_colors));
+        let subject = pad(&subject(change), self.subject_width);
+        let mut text = format!("{time}  {subject}  {}", self.describe(change, self.has_colors));
         if let Some(author) = change.author.as_ref().map(describe_author).filter(|author| !author.is_empty()) {
-            let padding = self.description_width.saturating_sub(self.describe(change, false).chars().count());
+            let padding = self.description_width.saturating_sub(self.describe(change, false).width());
             text.push_str(&format!("{:padding$}  {author}", ""));
         }
 

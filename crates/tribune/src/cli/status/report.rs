@@ -11,6 +11,7 @@ use tribune_api::diagnosis::{
 use tribune_client::federation::DatacenterBody;
 use tribune_client::operator::AutopilotRole;
 use tribune_core::format_bytes;
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::host_setup::sudo_prefix;
@@ -316,7 +317,7 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
     loop {
         let select = |row: &Vec<String>| shown.iter().map(|&column| row[column].clone()).collect::<Vec<_>>();
         let selected: Vec<_> = rows.iter().map(select).collect();
-        if align_columns(&selected).lines().all(|line| line.chars().count() <= columns) {
+        if align_columns(&selected).lines().all(|line| line.width() <= columns) {
             return selected;
         }
         shown.pop();
