@@ -25,7 +25,7 @@ use tribune_api::operator::AclReplicationBody;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, cancel_button, copyable, dialog};
+use crate::components::{cancel_button, copyable, dialog};
 use crate::editor::{self, ABSENT_VERSION, EditDraft, EditorLinks};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
@@ -249,9 +249,9 @@ async fn wants_form(request: &PageRequest) -> Result<bool, ApiFailure> {
 }
 
 /// Renders the form of the page's object. `hash` identifies the version that the user is editing.
-fn object_form(request: &PageRequest, section: &str, hash: &str, error: Option<&ApiFailure>, fields: Markup) -> Markup {
+fn object_form(request: &PageRequest, section: &str, hash: &str, notice: Markup, fields: Markup) -> Markup {
     html! {
-        @if let Some(error) = error { p.notice.bad role="alert" { (Condition::Critical.sign()) (error.text) } }
+        (notice)
         form.panel.form method="post" action=(request.link(&["access", section, request.name()])) {
             (request.form_token.field())
             input type="hidden" name="hash" value=(editor::base_version(request).unwrap_or(hash));

@@ -110,6 +110,12 @@ pub(crate) struct StatusCounts {
     pub(crate) maintenance: usize,
 }
 
+/// Renders a note for a duration that the server could only derive from the current checks.
+pub(crate) fn estimate_note(service: &ServiceSummary) -> Markup {
+    let is_estimate = service.down_since.is_some() && service.down_index.is_none();
+    html! { @if is_estimate { " " span.muted title="The server did not see the outage begin" { "(estimated)" } } }
+}
+
 impl From<&BriefService<'_>> for StatusCounts {
     fn from(&BriefService { passing, warning, critical, maintenance, .. }: &BriefService<'_>) -> Self {
         Self { passing, warning, critical, maintenance }

@@ -223,7 +223,9 @@ impl SubmissionFailure {
         html! {
             p.notice.bad role="alert" {
                 (Condition::Critical.sign()) strong { (summary) } (failure.text.trim_end().trim_end_matches('.'))
-                ". Your edit is kept below, and it is safe to try again."
+                ". Your edit is kept below"
+                // The same request would meet the same refusal.
+                @if failure.status.is_server_error() { ", and it is safe to try again" } "."
             }
         }
     }

@@ -24,7 +24,7 @@ use self::causes::{Causes, SERVERS, UnhealthyNode};
 use self::failover::ServiceFailovers;
 use crate::Site;
 use crate::api::ApiFailure;
-use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
+use crate::components::{Condition, StatusCounts, counted, estimate_note, grouped, panel, unavailable};
 use crate::federation::{self, DatacenterHealth, FederationState, map};
 use crate::freshness::{DataFreshness, OutageDiagnosis};
 use crate::health::{HealthCheckExt, cause_line, group_causes};
@@ -284,7 +284,7 @@ impl OverviewData<'_> {
                 (counts.condition().sign())
                 div {
                     a.row-link href=(request.link(&["services", &service.name])) { (service.name) }
-                    " " (counts.condition().since(counts.status_text(), since, request.now))
+                    " " (counts.condition().since(counts.status_text(), since, request.now)) (estimate_note(service))
                     " " span.muted { (service.passing) " of " (service.instances()) " passing" }
                     @if let Some(failover) = self.failovers.of(&service.name) {
                         div.failover { "Served " (failover.render(request, &service.name)) }

@@ -9,7 +9,7 @@ use tribune_api::summary::ServiceSummary;
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
 use crate::components::{
-    Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, panel, tag_list,
+    Condition, Pages, StatusCounts, choice, copyable, counted, estimate_note, filter_field, grouped, panel, tag_list,
     tag_list_matching,
 };
 use crate::federation::count_services_in;
@@ -213,7 +213,7 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
         tr data-key={ "service " (service.name) } {
             (name_and_counts(request, service))
             td.wide.one-piece {
-                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, request.now)) }
+                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, request.now)) (estimate_note(service)) }
             }
             td.wide.number { (rate_text(rate)) }
             td.wide.fill { (tag_list_matching(&service.tags, &[search_term(request)])) }

@@ -47,20 +47,48 @@ pub(super) fn from_form(request: &PageRequest, fields: &QueryParameters) -> Gran
     }
 }
 
-/// Renders the inputs. Fails if the choices cannot be listed, because saving would then drop the links.
-pub(super) async fn form_fields(
-    grants: &GrantsEntry,
-    request: &PageRequest,
-    with_roles: bool,
-) -> Result<Markup, ApiFailure> {
-    let policies: Vec<AclLink> = read(request, ApiTarget::new("/v1/acl/policies")).await?;
-    let roles: Vec<AclLink> =
-        if with_roles { read(request, ApiTarget::new("/v1/acl/roles")).await? } else { Vec::new() };
-    Ok(inputs(grants, &policies, &roles))
+/// Renders the inputs. This cannot fail, because the page may hold the only copy of an edit.
+pub(super) async fn form_fields(grants: &GrantsEntry, request: &PageRequest, with_roles: bool) -> Markup {
+    let policies = read(request, ApiTarget::new("/v1/acl/policies")).await;
+    let roles = if with_roles { read(request, ApiTarget::new("/v1/acl/roles")).await } else { Ok(Vec::new()) };
+    html! {
+        @if let Err(failure) = policies.as_ref().and(roles.as_ref()) {
+            p.muted { "Only the chosen policies " @if with_roles { "and roles " } "are listed, by ID: " (failure.text) }
+        }
+        (inputs(grants, &choices(policies, &grants.policies), &choices(roles, &grants.roles)))
+    }
+}
+
+/// Adds the chosen links that are not listed, because the next submission would drop one without a checkbox.
+fn choices(listed: Result<Vec<AclLink>, ApiFailure>, chosen: &[AclLink]) -> Vec<AclLink> {
+    let mut choices = listed.unwrap_or_default();
+    for link in chosen {
+        if choices.iter().all(|choice| choice.id != link.id) {
+            choices.push(AclLink { id: link.id.clone(), name: link.id.clone() });
+        }
+    }
+    choices
+}
+
+/// Returns one sorted line for each grant, for a diff. A policy or role that is not among `named` is given by its ID.
+pub(super) fn lines(grants: &GrantsEntry, named: &[AclLink]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (kind, links) in [("policy", &grants.policies), ("role", &grants.roles)] {
+        for link in links {
+            let name = named.iter().find(|it| it.id == link.id).map_or(&link.id, |it| &it.name);
+            lines.push(format!("{kind}: {name}\n"));
+        }
+    }
+    for (kind, words) in ["service", "node", "template"].iter().zip(identities(grants)) {
+        lines.extend(words.iter().map(|word| format!("{kind}: {word}\n")));
+    }
+    lines.sort();
+    lines.dedup();
+    lines
 }
 
 /// Renders the inputs, with a checkbox for each of `policies` and `roles`.
-pub(super) fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Markup {
+fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Markup {
     let boxes = |legend: &str, name: &str, all: &[AclLink], chosen: &[AclLink]| {
         html! { @if !all.is_empty() { fieldset { legend { (legend) } div.boxes { @for link in all {
             label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
@@ -78,7 +106,7 @@ pub(super) fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLin
 }
 
 /// Returns the service identities, node identities and templated policies in the form's syntax.
-pub(super) fn identities(grants: &GrantsEntry) -> [Vec<String>; 3] {
+fn identities(grants: &GrantsEntry) -> [Vec<String>; 3] {
     let template = |it: &TemplatedPolicyEntry| match it.template_variables.as_ref().filter(|it| !it.name.is_empty()) {
         Some(variables) => scoped(&format!("{}={}", it.template_name, variables.name), &it.datacenters),
         None => scoped(&it.template_name, &it.datacenters),

@@ -17,24 +17,14 @@ use crate::submitted_form::SubmittedForm;
 pub(super) struct RoleDraft(RoleEntry);
 
 impl RoleDraft {
-    /// Returns one sorted line for each grant. A policy that is not among `named` is given by its ID.
-    fn grant_lines(&self, named: &[AclLink]) -> Vec<String> {
-        let mut lines = Vec::new();
-        for link in &self.0.grants.policies {
-            let name = named.iter().find(|it| it.id == link.id).map_or(&link.id, |it| &it.name);
-            lines.push(format!("policy: {name}\n"));
-        }
-        for (kind, words) in ["service", "node", "template"].iter().zip(grants::identities(&self.0.grants)) {
-            lines.extend(words.iter().map(|word| format!("{kind}: {word}\n")));
-        }
-        lines.sort();
-        lines.dedup();
-        lines
-    }
-
     /// Returns the text from which a diff shows every change.
     fn text(&self, policies: &[AclLink]) -> String {
-        format!("name: {}\ndescription: {}\n{}", self.0.name, self.0.description, self.grant_lines(policies).concat())
+        format!(
+            "name: {}\ndescription: {}\n{}",
+            self.0.name,
+            self.0.description,
+            grants::lines(&self.0.grants, policies).concat()
+        )
     }
 }
 
@@ -62,30 +52,20 @@ impl EditDraft for RoleDraft {
     }
 
     fn contents(&self) -> Vec<u8> {
-        json!([self.0.name, self.0.description, self.grant_lines(&[])]).to_string().into_bytes()
+        json!([self.0.name, self.0.description, grants::lines(&self.0.grants, &[])]).to_string().into_bytes()
     }
 
     async fn fields(&self, request: &PageRequest, step: EditStep) -> Markup {
         let Self(role) = self;
-        let listed = read_policies(request).await;
-        // A chosen policy without a checkbox would be dropped by the next submission.
-        let mut choices = listed.clone().unwrap_or_default();
-        for link in &role.grants.policies {
-            if choices.iter().all(|choice| choice.id != link.id) {
-                choices.push(AclLink { id: link.id.clone(), name: link.id.clone() });
-            }
-        }
-
         html! {
             label { "Name" input name="name" value=(role.name) required autofocus[step == EditStep::Edit] spellcheck="false"; }
             label { "Description" input name="description" value=(role.description); }
-            @if let Err(failure) = &listed { p.muted { "Only the chosen policies are listed, by ID: " (failure.text) } }
-            (grants::inputs(&role.grants, &choices, &[]))
+            (grants::form_fields(&role.grants, request, false).await)
         }
     }
 
     async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure> {
-        let policies = read_policies(request).await?;
+        let policies: Vec<AclLink> = read(request, ApiTarget::new("/v1/acl/policies")).await?;
         Ok(difference(&stored.map(|stored| stored.text(&policies)).unwrap_or_default(), &self.text(&policies)))
     }
 
@@ -103,8 +83,4 @@ impl EditDraft for RoleDraft {
         let title = if request.name() == NEW { "Create a role".to_owned() } else { format!("Edit {}", self.0.name) };
         object_page(request, "roles", &title, html! {}, form)
     }
-}
-
-async fn read_policies(request: &PageRequest) -> Result<Vec<AclLink>, ApiFailure> {
-    read(request, ApiTarget::new("/v1/acl/policies")).await
 }

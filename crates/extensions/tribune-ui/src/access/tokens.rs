@@ -9,7 +9,7 @@ use ring::rand::{SystemRandom, generate};
 use serde_json::json;
 use tracing::debug;
 use tribune_api::QueryParameters;
-use tribune_api::acl::{ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
+use tribune_api::acl::{AclLink, ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
 
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
 use super::{
@@ -17,6 +17,7 @@ use super::{
 };
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, cancel_button, copyable, filter_field, panel};
+use crate::difference::difference;
 use crate::duration_text::{duration_text, elapsed};
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
@@ -165,7 +166,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
 
     let content = async {
         if wants_form(&request).await? {
-            return form(&request, token, &QueryParameters::default(), None).await;
+            return form(&request, token, &QueryParameters::default(), html! {}).await;
         }
 
         let filter = [("author", token.accessor_id.as_str())];
@@ -200,7 +201,7 @@ async fn form(
     request: &PageRequest,
     token: &TokenEntry,
     submitted: &QueryParameters,
-    error: Option<&ApiFailure>,
+    notice: Markup,
 ) -> Result<Content, ApiFailure> {
     let is_new = request.name() == NEW;
     let lifetime = field(submitted, "lifetime");
@@ -216,7 +217,7 @@ async fn form(
             p.notice.warn { (Condition::Warning.sign()) "This is your own token. If you remove permissions, you lose them at once." }
         }
         label { "Description" input name="description" value=(token.description) required[is_new] autofocus placeholder="Who or what uses it; shown in the audit trail"; }
-        (grants::form_fields(&token.grants, request, true).await?)
+        (grants::form_fields(&token.grants, request, true).await)
         @if is_new {
             label { "Expires" select name="lifetime" { @for (value, label) in LIFETIMES { option value=(value) selected[value == lifetime] { (label) } } } }
             label { input type="checkbox" name="local" checked[token.local]; "Valid only in " (request.api.datacenter) }
@@ -224,13 +225,13 @@ async fn form(
         (form_buttons(request, "tokens", if is_new { "Create token" } else { "Save" }))
     };
     let title = if is_new { "Create a token".to_owned() } else { format!("Edit {}", display_name(token)) };
-    Ok(object_page(request, "tokens", &title, html! {}, object_form(request, "tokens", &token.hash, error, fields)))
+    Ok(object_page(request, "tokens", &title, html! {}, object_form(request, "tokens", &token.hash, notice, fields)))
 }
 
 pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
     let current = match load(&request).await {
         Ok(expanded) => expanded.token,
-        Err(failure) => return respond(&request, Err(failure)).await,
+        Err(failure) => return keep_edit(&request, &fields, &failure).await,
     };
     let is_new = request.name() == NEW;
     let token = TokenEntry {
@@ -253,7 +254,46 @@ pub(super) async fn save(SubmittedForm { request, fields, .. }: SubmittedForm) -
             Err(failure) => failure,
         }
     };
-    respond(&request, form(&request, &token, &fields, Some(&failure)).await).await
+    let notice = html! {
+        (failure_notice(&failure.text))
+        @if failure.status == StatusCode::CONFLICT && !is_new { (changes(&request, &current, &token).await) }
+    };
+    respond(&request, form(&request, &token, &fields, notice).await).await
+}
+
+/// Returns to the form of a token that cannot be read, because the submission holds the only copy of the edit.
+async fn keep_edit(request: &PageRequest, fields: &QueryParameters, failure: &ApiFailure) -> Response {
+    let token = TokenEntry {
+        accessor_id: request.name().to_owned(),
+        description: field(fields, "description"),
+        grants: grants::from_form(request, fields),
+        hash: field(fields, "hash"),
+        ..TokenEntry::default()
+    };
+    // Like Consul, the API reports a missing token as a denial.
+    let reason = if failure.text.contains("token does not exist") {
+        "This token was deleted while you were editing it"
+    } else {
+        failure.text.trim_end()
+    };
+    let notice = failure_notice(&format!("Not saved: {reason}. Your edit is kept below."));
+    respond(request, form(request, &token, fields, notice).await).await
+}
+
+fn failure_notice(text: &str) -> Markup {
+    html! { p.notice.bad role="alert" { (Condition::Critical.sign()) (text) } }
+}
+
+/// Renders what saving would change, which includes granting again what someone else has just revoked.
+async fn changes(request: &PageRequest, current: &TokenEntry, edited: &TokenEntry) -> Markup {
+    let mut named: Vec<AclLink> = Vec::new();
+    for list in ["/v1/acl/policies", "/v1/acl/roles"] {
+        named.extend(read::<Vec<AclLink>>(request, ApiTarget::new(list)).await.unwrap_or_default());
+    }
+    let text = |token: &TokenEntry| {
+        format!("description: {}\n{}", token.description, grants::lines(&token.grants, &named).concat())
+    };
+    html! { div.panel.form { (difference(&text(current), &text(edited))) } }
 }
 
 /// Creates a token, unless an earlier submission of the same form has. Returns its secret.

@@ -52,8 +52,11 @@ pub(super) fn form(
 }
 
 pub(crate) async fn submit(SubmittedForm { request, fields, .. }: SubmittedForm) -> Response {
+    let typed = fields.get("to").unwrap_or_default();
+    // Trimming a name that the user has not touched would rename a key such as "pad ".
+    let to = if typed == request.name() { typed } else { typed.trim().trim_start_matches('/') };
     let order = KeyCopyOrder {
-        to: fields.get("to").unwrap_or_default().trim().trim_start_matches('/'),
+        to,
         is_rename: fields.get("do") == Some("rename"),
         index: fields.get("index").and_then(|index| index.parse().ok()).unwrap_or_default(),
         digest: fields.get("digest").unwrap_or_default(),

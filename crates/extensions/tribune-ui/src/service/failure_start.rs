@@ -19,6 +19,8 @@ pub(super) enum FailureStart<'a> {
     Write(Timestamp, u64),
     /// This check entered its status.
     Check(Timestamp, &'a HealthCheck),
+    /// This check was the last to fail, and the server does not know when the outage began.
+    LastFailure(Timestamp, &'a HealthCheck),
     /// No instance is left, and the server does not know when the last one stopped being usable.
     LastRemoval,
 }
@@ -44,9 +46,12 @@ impl<'a> FailureStart<'a> {
         let unhealthy = instances.iter().filter(|it| is_down || it.condition().is_failure());
         let checks = unhealthy.filter_map(|instance| instance.worst_check(since));
         let failures = checks.filter_map(|check| Some((since.of(check)?, check)));
-        let start =
-            if is_down { failures.max_by_key(|(time, _)| *time) } else { failures.min_by_key(|(time, _)| *time) };
-        start.map(|(time, check)| Self::Check(time, check))
+        if is_down {
+            let (time, check) = failures.max_by_key(|(time, _)| *time)?;
+            return Some(Self::LastFailure(time, check));
+        }
+        let (time, check) = failures.min_by_key(|(time, _)| *time)?;
+        Some(Self::Check(time, check))
     }
 
     async fn of_outage(request: &PageRequest) -> Option<Self> {
@@ -56,9 +61,13 @@ impl<'a> FailureStart<'a> {
         Some(Self::Write(summary.down_since?.parse().ok()?, summary.down_index?))
     }
 
+    pub(super) fn is_estimate(&self) -> bool {
+        matches!(self, Self::LastFailure(..) | Self::LastRemoval)
+    }
+
     pub(super) fn time(&self) -> Option<Timestamp> {
         match self {
-            Self::Write(time, _) | Self::Check(time, _) => Some(*time),
+            Self::Write(time, _) | Self::Check(time, _) | Self::LastFailure(time, _) => Some(*time),
             Self::LastRemoval => None,
         }
     }
@@ -68,7 +77,7 @@ impl<'a> FailureStart<'a> {
         match self {
             // The position after all changes of a log entry is the start of the next one.
             Self::Write(time, index) => Some((*time, format!("{}.0", index.saturating_add(1)))),
-            Self::Check(time, check) => {
+            Self::Check(time, check) | Self::LastFailure(time, check) => {
                 let is_failure =
                     |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
                 Some((*time, changes.iter().find(is_failure)?.cursor.clone()))

@@ -30,6 +30,7 @@ const SUBJECTS_MAX: usize = 2000;
 /// The changes before the start of a failure.
 pub(super) struct FailureSuspects {
     time: Timestamp,
+    is_estimate: bool,
     /// The position of the failure in the history.
     cursor: String,
     found: Result<FoldedChanges, ApiFailure>,
@@ -63,10 +64,11 @@ impl FailureSuspects {
         changes: &[ChangeEntry],
         failure: Option<FailureStart<'_>>,
     ) -> Option<Self> {
-        let (time, cursor) = failure?.locate(changes)?;
+        let failure = failure?;
+        let (time, cursor) = failure.locate(changes)?;
         let found = search(api, cursor.clone(), time - LOOKBACK).await;
         let marked = found.iter().flat_map(|found| &found.occasional).map(|line| line.newest().clone()).collect();
-        Some(Self { time, cursor, found, marked })
+        Some(Self { time, is_estimate: failure.is_estimate(), cursor, found, marked })
     }
 
     /// Returns the changes that have a line of their own, and the last step of each deployment, newest first.
@@ -91,6 +93,9 @@ impl FailureSuspects {
                 p.note { "There were too many changes to search all 15 minutes. Select View all for earlier ones." }
             } @else if occasional.is_empty() && repeated.is_empty() {
                 p.note { "No keys, registrations or ACLs changed in the 15 minutes before the failure." }
+            }
+            @if self.is_estimate {
+                p.note { "The time is an estimate: this server did not see the outage begin, as after its restart." }
             }
         }
     }

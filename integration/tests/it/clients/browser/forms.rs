@@ -166,5 +166,37 @@ fn a_token_that_changes_behind_a_reloaded_form_is_a_conflict() {
     console.browser.fill("description", "mine").unwrap();
     console.click("Save");
     console.sees("main", "Someone else changed this");
+    console.sees(".difference", "− description: theirs + description: mine");
     assert_eq!(console.tokens("theirs").len(), 1);
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn the_edit_of_a_token_outlasts_a_weaker_login_and_the_deletion_of_the_token() {
+    let console = Console::start();
+    console.server.run_as_root("acl token create -description=deploy -policy-name=global-management").unwrap();
+    console.server.run_as_root("acl token create -description=weak -service-identity=web").unwrap();
+    let id = console.tokens("deploy")[0]["AccessorID"].as_str().unwrap().to_owned();
+    let assert_kept = || {
+        let script = "return [...document.querySelectorAll('[name=description], [name=policy]:checked')]
+            .map((it) => it.value).join(' ')";
+        assert_eq!(console.browser.run(script).unwrap(), "mine 00000000-0000-0000-0000-000000000001");
+    };
+    let save_as = |secret: &str| {
+        console.expire_login();
+        console.click("Save");
+        console.sees("dialog[open]", "Log in again");
+        console.enter_token(secret);
+    };
+
+    console.open(&format!("dc1/access/tokens/{id}?edit"));
+    console.browser.fill("description", "mine").unwrap();
+    save_as(console.tokens("weak")[0]["SecretID"].as_str().unwrap());
+    console.sees(".notice", "acl:read");
+    assert_kept();
+
+    console.server.run_as_root(&format!("acl token delete -accessor-id={id}")).unwrap();
+    save_as(&console.server.management_token());
+    console.sees(".notice", "This token was deleted while you were editing it");
+    assert_kept();
 }

@@ -153,3 +153,22 @@ fn every_page_counts_all_instances_of_a_deployment() {
     browser.wait_for_text(".timeline", "40 previous instances 420 more instances").unwrap();
     assert_readable(&browser, pages);
 }
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn the_start_of_an_outage_is_marked_as_an_estimate_after_a_restart() {
+    let (mut node, browser) = start();
+    node.put("/v1/catalog/register", &instance("web-1", "passing")).unwrap();
+    node.put("/v1/catalog/register", &instance("web-1", "critical")).unwrap();
+    browser.open(&address(&node, "/services/web")).unwrap();
+    assert!(!wait_for_suspect(&browser, "Changes before the failure").contains("estimate"));
+
+    node.kill().unwrap();
+    node.restart().unwrap();
+    browser.open(&address(&node, "/services/web")).unwrap();
+    wait_for_suspect(&browser, "The time is an estimate");
+    for list in ["", "/services"] {
+        browser.open(&address(&node, list)).unwrap();
+        browser.wait_for_text("main", "(estimated)").unwrap();
+    }
+}

@@ -51,6 +51,17 @@ fn a_key_of_any_name_can_be_read_renamed_and_deleted() {
 
 #[test]
 #[ignore = "needs a client; run .ci/suite docs"]
+fn an_untouched_name_keeps_its_trailing_space() {
+    let console = KeyConsole::start();
+    console.put("pad%20", "value");
+    console.open("/kv/pad%20");
+    console.copy_or_rename("Rename", "pad ");
+    console.sees(".notice", "same as the old one");
+    assert_eq!(console.names(), ["pad "]);
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn a_new_key_needs_a_name_that_clients_can_request() {
     let console = KeyConsole::start();
     console.open("/kv/a//b?edit");
