@@ -18,7 +18,7 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::Stream;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id};
@@ -178,7 +178,7 @@ impl LogHandle {
     fn write_event(&self, event: &Event<'_>, mut record: LogRecord) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
-        let now = Zoned::now();
+        let now = ZonedDateTime::now();
         for monitor in self.0.monitors.load().iter().filter(|monitor| level <= monitor.level) {
             // If the queue is full, the monitor is too slow and misses the line.
             let _ = monitor.lines.try_send(record.format_line(monitor.form, &now, level, target).into());

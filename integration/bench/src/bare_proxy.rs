@@ -27,7 +27,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tempfile::NamedTempFile;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -59,7 +58,7 @@ impl BareProxy {
     pub(crate) fn start() -> Result<Self> {
         let certified = rcgen::generate_simple_self_signed(vec![BACKEND_NAME.to_owned()])?;
         let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
-        let tls = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let tls = ServerConfig::builder_with_provider(tribune_trust_store::crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(vec![certified.cert.der().clone()], key)?;
@@ -90,7 +89,7 @@ impl Drop for BareProxy {
 pub(crate) async fn run(arguments: &ProxyArguments) -> Result<()> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(fs::read(&arguments.certificate)?))?;
-    let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let tls = ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();

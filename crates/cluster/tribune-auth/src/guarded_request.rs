@@ -102,7 +102,7 @@ async fn tls_config(authorities: String) -> Result<ClientConfig, String> {
     // Loading a few hundred certificates takes milliseconds and disk I/O.
     let trusted = tokio::task::spawn_blocking(move || trusted_certificates(&authorities)).await;
     let verifier = trusted.map_err(|error| error.to_string())??.into_verifier().map_err(|error| error.to_string())?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tribune_trust_store::crypto_provider();
     let versions = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let versions = versions.map_err(|error| error.to_string())?;
     let builder = versions.dangerous().with_custom_certificate_verifier(Arc::new(verifier));

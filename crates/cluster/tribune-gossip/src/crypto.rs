@@ -20,9 +20,9 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use aws_lc_rs::aead::{Aad, NONCE_LEN, Nonce};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use bytes::Bytes;
-use ring::aead::{Aad, NONCE_LEN, Nonce};
-use ring::rand::{SecureRandom, SystemRandom};
 use tribune_core::DatacenterName;
 
 use crate::keyring::Keyring;
@@ -59,7 +59,7 @@ impl PoolLabel {
     /// Returns the label of a datacenter's LAN pool.
     pub(crate) fn lan(datacenter: &DatacenterName) -> Self {
         let text = format!("lan {datacenter}");
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
         let mut tag = [0; TAG_LEN];
         tag.copy_from_slice(&digest.as_ref()[..TAG_LEN]);
         Self { text, tag }

@@ -62,7 +62,7 @@ impl UserEvent {
     /// Returns the key that identifies the event in a push-pull.
     pub(crate) fn key(&self) -> u64 {
         let text = format!("{}\n{}", self.lamport_time, self.id);
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
         let mut key = [0; 8];
         key.copy_from_slice(&digest.as_ref()[..8]);
         u64::from_be_bytes(key)

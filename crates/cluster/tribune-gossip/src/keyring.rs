@@ -5,11 +5,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, LessSafeKey, UnboundKey};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ring::aead::{AES_128_GCM, AES_256_GCM, LessSafeKey, UnboundKey};
-use ring::digest::{SHA256, digest};
 
 use crate::key_history::KeyHistory;
 
@@ -69,7 +70,7 @@ pub enum KeyringFileError {
 #[derive(Clone)]
 pub(crate) struct GossipKey {
     text: String,
-    pub(crate) cipher: LessSafeKey,
+    pub(crate) cipher: Arc<LessSafeKey>,
 }
 
 impl GossipKey {
@@ -82,11 +83,11 @@ impl GossipKey {
             other => return Err(KeyError::Length(other)),
         };
         let cipher = LessSafeKey::new(unbound.map_err(|_| KeyError::Length(bytes.len()))?);
-        Ok(Self { text: STANDARD.encode(&bytes), cipher })
+        Ok(Self { text: STANDARD.encode(&bytes), cipher: Arc::new(cipher) })
     }
 }
 
-fn stretch_to_256_bits(bytes: &[u8]) -> ring::digest::Digest {
+fn stretch_to_256_bits(bytes: &[u8]) -> aws_lc_rs::digest::Digest {
     digest(&SHA256, &[b"tribune gossip key of 192 bits\n", bytes].concat())
 }
 

@@ -119,7 +119,7 @@ pub(crate) struct MemberKey([u8; 8]);
 impl MemberKey {
     pub(crate) fn of(name: &str, id: &str) -> Self {
         let text = format!("{}\n{id}", FoldedName::new(name));
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
         let mut key = [0; 8];
         key.copy_from_slice(&digest.as_ref()[..8]);
         Self(key)

@@ -12,7 +12,7 @@ mod managed;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};

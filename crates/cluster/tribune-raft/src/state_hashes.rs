@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 use tribune_core::State;
 
 use crate::blocking_pool::BlockingPool;

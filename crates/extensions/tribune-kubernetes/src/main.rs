@@ -40,8 +40,7 @@ async fn main() -> ExitCode {
     }
     let arguments = KubernetesCommandLine::parse_from(std::env::args_os().map(with_two_dashes));
     tracing_subscriber::fmt().with_max_level(arguments.log_level).with_writer(std::io::stderr).with_ansi(false).init();
-    // Only the first provider to be installed takes effect, and this precedes any use.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tribune_trust_store::install_crypto_provider();
     let outcome = match arguments.command {
         KubernetesCommand::Init(arguments) => Box::pin(init::run(&arguments)).await,
         KubernetesCommand::InitAgent(arguments) => init_agent::run(&arguments),

@@ -13,8 +13,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let agent = arguments.next().unwrap_or_else(|| "http://127.0.0.1:8500".to_owned());
     let own = arguments.next().unwrap_or_else(|| "127.0.0.1:8600".to_owned());
 
-    // The workspace uses a single rustls crypto provider.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    tribune_trust_store::install_crypto_provider();
     let client = reqwest::Client::new();
     let about: serde_json::Value = client.get(format!("{agent}/v1/agent/self")).send().await?.json().await?;
     let text = |name: &str| about["Config"][name].as_str().unwrap_or_default().to_owned();

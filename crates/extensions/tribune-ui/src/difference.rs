@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use maud::{Markup, html};
-use ring::digest::{SHA256, digest};
 use tribune_api::line_diff::{DiffLine, diff_hunks};
 
 use crate::components::{counted, grouped};

@@ -6,11 +6,11 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use axum::response::{IntoResponse, Response};
 use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use maud::{Markup, html};
-use ring::digest::{SHA256, digest};
 use tribune_api::QueryParameters;
 use tribune_api::acl::TokenEntry;
 use tribune_api::headers::FORWARDED_FOR;

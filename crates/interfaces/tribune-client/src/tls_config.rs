@@ -6,15 +6,14 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
-use tribune_trust_store::{AnyServerVerifier, P521_UNSUPPORTED, TrustedCertificates, uses_p521};
+use tribune_trust_store::{AnyServerVerifier, TrustedCertificates, crypto_provider};
 
 use crate::config::ClientTls;
 use crate::error::Error;
 
 /// Returns the builder that every configuration starts from.
 pub(crate) fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    ClientConfig::builder_with_provider(provider)
+    ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| Error::InvalidConfig(format!("failed to set up TLS: {error}")))
 }
@@ -43,9 +42,6 @@ pub(crate) fn client_config(tls: &ClientTls) -> Result<ClientConfig, Error> {
             let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>();
             let chain = chain.map_err(|error| unusable(error.to_string()))?;
             let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| unusable(error.to_string()))?;
-            if uses_p521(key.secret_der()) {
-                return Err(unusable(P521_UNSUPPORTED.to_owned()));
-            }
             builder.with_client_auth_cert(chain, key).map_err(|error| unusable(error.to_string()))?
         }
         (None, None) => builder.with_no_client_auth(),
@@ -61,19 +57,14 @@ fn trusted_certificates(files: &[Vec<u8>]) -> Result<TrustedCertificates, Error>
         return Ok(TrustedCertificates::of_host());
     }
     let mut trusted = TrustedCertificates::default();
-    let mut only_p521 = true;
     for file in files {
         let found = CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
         let found = found.map_err(|error| Error::InvalidConfig(format!("CA certificate: {error}")))?;
-        only_p521 &= found.iter().all(|certificate| uses_p521(certificate));
         trusted.add(found);
     }
 
     if trusted.is_empty() {
         return Err(Error::InvalidConfig("no CA certificate found; a PEM file with at least one is needed".into()));
-    }
-    if only_p521 {
-        return Err(Error::InvalidConfig(format!("CA certificate: {P521_UNSUPPORTED}")));
     }
     Ok(trusted)
 }

@@ -14,6 +14,5 @@ pub(crate) mod identity;
 pub(crate) mod issued_certificate;
 pub(crate) mod peer_credential;
 pub(crate) mod self_check;
-mod signing_key;
 mod time_provider;
 pub(crate) mod verifier;

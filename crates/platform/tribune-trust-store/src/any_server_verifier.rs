@@ -4,6 +4,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
+use crate::crypto_provider;
+
 /// Accepts any certificate, including those of old devices whose keys are too short for other verifiers. Handshake
 /// signatures are not verified either, because a man in the middle could use its own key anyway.
 #[derive(Debug)]
@@ -40,9 +42,6 @@ impl ServerCertVerifier for AnyServerVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let provider = rustls::crypto::ring::default_provider();
-        let mut schemes = provider.signature_verification_algorithms.supported_schemes();
-        schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
-        schemes
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -41,7 +41,7 @@ mod tests {
         let mut roots = RootCertStore::empty();
         roots.add(root.clone()).unwrap();
         let own = ParsedCertificate::try_from(&chain[0]).unwrap();
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = crate::crypto_provider().signature_verification_algorithms.all;
         match verify_server_cert_signed_by_trust_anchor(&own, &roots, &chain[1..], UnixTime::now(), algorithms) {
             Err(Error::InvalidCertificate(error)) => error,
             other => panic!("{other:?}"),

@@ -6,7 +6,7 @@
 
 mod any_server_verifier;
 mod chain_error;
-mod p521;
+mod crypto_provider;
 mod proxy_variables;
 mod server_verifier;
 mod trusted_authority;
@@ -14,7 +14,7 @@ mod trusted_certificates;
 
 pub use any_server_verifier::AnyServerVerifier;
 pub use chain_error::{is_ca_used_as_leaf, is_leaf_used_as_ca};
-pub use p521::{P521_UNSUPPORTED, uses_p521};
+pub use crypto_provider::{crypto_provider, install_crypto_provider};
 pub use proxy_variables::ProxyVariables;
 pub use server_verifier::ServerVerifier;
 pub use trusted_authority::{CertificateUse, is_trusted_authority};

@@ -55,7 +55,7 @@ impl TrustedCertificates {
 
     /// Builds a server verifier from the certificates. Fails if there are none.
     pub fn into_verifier(self) -> Result<ServerVerifier, VerifierBuilderError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::crypto_provider();
         let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(self.roots), provider).build()?;
         Ok(ServerVerifier { chain, trusted: self.certificates })
     }

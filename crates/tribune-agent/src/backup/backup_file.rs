@@ -13,9 +13,9 @@
 use std::io::{BufRead, BufReader, Cursor, Read, Write};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use jiff::Timestamp;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
 use tribune_net::AgentCa;

@@ -7,7 +7,7 @@
 
 use std::io::{self, Read, Write};
 
-use ring::aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce};
+use aws_lc_rs::aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce};
 
 /// Size of a segment before its tag is added.
 const SEGMENT_BYTES: usize = 64 << 10;
@@ -103,7 +103,7 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
 
 #[cfg(test)]
 mod tests {
-    use ring::aead::{AES_256_GCM, UnboundKey};
+    use aws_lc_rs::aead::{AES_256_GCM, UnboundKey};
 
     use super::*;
 

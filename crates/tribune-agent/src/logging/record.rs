@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
@@ -68,7 +68,7 @@ impl LogRecord {
     }
 
     /// Formats the line, including the trailing newline.
-    pub(super) fn format_line(&self, form: LogFormat, now: &Zoned, level: Level, target: &str) -> String {
+    pub(super) fn format_line(&self, form: LogFormat, now: &ZonedDateTime, level: Level, target: &str) -> String {
         let line = match form {
             LogFormat::Text => self.format_text(now, level, target),
             LogFormat::Json => self.format_json(now, level, target),
@@ -77,7 +77,7 @@ impl LogRecord {
         escape_controls(&line).into_owned()
     }
 
-    fn format_text(&self, now: &Zoned, level: Level, target: &str) -> String {
+    fn format_text(&self, now: &ZonedDateTime, level: Level, target: &str) -> String {
         let level = format!("[{level}]");
         let mut line =
             format!("{} {level:<7} {}: {}", format_time(now), module_name(target), escape_control(&self.message));
@@ -93,7 +93,7 @@ impl LogRecord {
         line
     }
 
-    fn format_json(&self, now: &Zoned, level: Level, target: &str) -> String {
+    fn format_json(&self, now: &ZonedDateTime, level: Level, target: &str) -> String {
         let mut object = serde_json::Map::new();
         object.insert("@level".into(), level.as_str().to_lowercase().into());
         object.insert("@message".into(), self.message.clone().into());
@@ -182,7 +182,7 @@ pub(super) fn module_name(target: &str) -> &str {
     NAMES.iter().find(|(prefix, _)| is_inside(prefix)).map_or(target, |(_, name)| name)
 }
 
-fn format_time(now: &Zoned) -> String {
+fn format_time(now: &ZonedDateTime) -> String {
     let time = now.strftime("%Y-%m-%dT%H:%M:%S%.3f");
     if now.offset().is_zero() { format!("{time}Z") } else { format!("{time}{}", now.strftime("%z")) }
 }
@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    fn noon() -> Zoned {
+    fn noon() -> ZonedDateTime {
         "2021-03-01T12:00:00.123+00:00[UTC]".parse().unwrap()
     }
 
@@ -219,7 +219,7 @@ mod tests {
             sample_record().format_line(LogFormat::Text, &noon(), Level::INFO, "tribune_dns::handler"),
             "2021-03-01T12:00:00.123Z [INFO]  agent.dns: member\\njoined: node=\"a b\" dc=dc1 count=3\n"
         );
-        let with_offset: Zoned = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
+        let with_offset: ZonedDateTime = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
         assert!(
             sample_record()
                 .format_text(&with_offset, Level::ERROR, "x")

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use tracing::Level;
 
 /// Socket paths of syslog daemons on different systems.
@@ -94,7 +94,9 @@ impl SyslogSender {
 
     fn send(&mut self, level: Level, line: &str) -> bool {
         let Some(socket) = &self.socket else { return false };
-        let send = |level, text: &str| socket.send(&format_datagram(self.facility, level, &Zoned::now(), text)).is_ok();
+        let send = |level, text: &str| {
+            socket.send(&format_datagram(self.facility, level, &ZonedDateTime::now(), text)).is_ok()
+        };
         if self.lost > 0
             && send(Level::WARN, &format!("{} log lines were dropped because syslog did not accept them", self.lost))
         {
@@ -117,7 +119,7 @@ fn connect(paths: &[&Path]) -> io::Result<UnixDatagram> {
     connected.map(|()| socket)
 }
 
-fn format_datagram(facility: SyslogFacility, level: Level, now: &Zoned, text: &str) -> Vec<u8> {
+fn format_datagram(facility: SyslogFacility, level: Level, now: &ZonedDateTime, text: &str) -> Vec<u8> {
     let severity = match level {
         Level::ERROR => 3,
         Level::WARN => 4,
@@ -135,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_line_has_facility_severity_time_and_program() {
-        let now: Zoned = "2021-03-01T12:00:00+00:00[UTC]".parse().unwrap();
+        let now: ZonedDateTime = "2021-03-01T12:00:00+00:00[UTC]".parse().unwrap();
         let line = format_datagram(SyslogFacility::default(), Level::WARN, &now, "agent: slow");
         let expected = format!("<132>Mar  1 12:00:00 consul[{}]: agent: slow", std::process::id());
         assert_eq!(String::from_utf8(line).unwrap(), expected);

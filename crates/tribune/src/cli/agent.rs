@@ -128,8 +128,7 @@ fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     let open_files = tribune_os::raise_open_file_limit().context("failed to read the open file limit")?;
     let (log, thread) = LogHandle::start(&settings.logging).context("failed to open the log; check log_file")?;
     telemetry::metrics();
-    // Only the first rustls crypto provider to be installed takes effect, and this precedes any use.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tribune_trust_store::install_crypto_provider();
     for warning in warnings {
         warn!(place = %warning.location, "{}", warning.text);
     }

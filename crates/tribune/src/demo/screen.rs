@@ -55,7 +55,7 @@ impl Screen {
 
     /// Prints an observed event with the current time.
     pub(super) fn event(&mut self, text: &str) {
-        let now = jiff::Zoned::now().strftime("%H:%M:%S").to_string();
+        let now = jiff::ZonedDateTime::now().strftime("%H:%M:%S").to_string();
         let now = self.colored(DIM, &format!("{now:SUBJECT_WIDTH$}"));
         self.two_columns(&now, text, None);
     }

@@ -31,8 +31,7 @@ pub(crate) async fn start_from(files: Vec<ConfigSource>) -> anyhow::Result<Daemo
 }
 
 async fn start_beside(files: Vec<ConfigSource>, requests: Handle) -> anyhow::Result<Daemon> {
-    // A second call finds the provider installed, which is as good.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tribune_trust_store::install_crypto_provider();
     let sources = ConfigSources { files, ..ConfigSources::default() };
     let (settings, _) = Settings::read(&sources).unwrap();
     Daemon::start(settings, LogHandle::silent(tracing::Level::INFO), Some(sources), requests).await

@@ -10,7 +10,6 @@ mod definitions;
 mod demo;
 mod invitations;
 mod listings;
-mod p521;
 mod saved_files;
 mod secured_dns;
 mod service_list;

@@ -47,7 +47,8 @@ fn runtime() -> TokioRuntimeProvider {
 fn client_config(dir: &Path) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(dir.join("consul-agent-ca.pem")).unwrap()).unwrap();
-    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
+    let builder = ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider());
+    builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth()
 }
 
 async fn connect_tls(

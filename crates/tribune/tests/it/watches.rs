@@ -144,7 +144,7 @@ async fn https_handler_is_verified_with_the_configured_ca() {
     let certificate = at("dc1-server-consul-0.pem");
     let key = at("dc1-server-consul-0-key.pem");
     let chain = CertificateDer::pem_file_iter(certificate).unwrap().map(Result::unwrap).collect();
-    let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = ServerConfig::builder_with_provider(tribune_trust_store::crypto_provider());
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = tls.with_single_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

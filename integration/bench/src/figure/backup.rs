@@ -6,8 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
+use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use bytes::Bytes;
-use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
 use tempfile::TempDir;
 use tribune_integration::{Federation, FederationSettings, Member, TestNode};

@@ -12,10 +12,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use aws_lc_rs::rand::{self, SystemRandom};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use nix::sys::time::TimeVal;
-use ring::rand::{self, SystemRandom};
 use tribune_integration::{Host, Network};
 
 /// Maximum number of packets on their way in one direction: far more than a congestion window.

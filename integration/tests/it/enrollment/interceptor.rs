@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::{ServerConfig, crypto};
+use tokio_rustls::rustls::ServerConfig;
 use tribune_integration::machine::has_text;
 use tribune_net::ca::CertificateAndKey;
 
@@ -43,7 +43,7 @@ pub(crate) struct InterceptedTraffic {
 
 impl Interceptor {
     pub(crate) fn start(address: SocketAddr, identity: &CertificateAndKey, upstream: Upstream) -> Self {
-        let builder = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+        let builder = ServerConfig::builder_with_provider(tribune_trust_store::crypto_provider());
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let mut config = builder.with_single_cert(chain(&identity.certificate), key(identity)).unwrap();
         config.alpn_protocols = vec![b"h2".to_vec()];

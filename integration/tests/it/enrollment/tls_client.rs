@@ -10,7 +10,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tribune_core::DatacenterName;
 use tribune_integration::machine::{CA_FILE, Machine};
 use tribune_net::ca::{CertificateAndKey, CertificateHolder, CertificateRequest, issue_certificate};
@@ -26,7 +26,7 @@ impl TlsClient {
     pub(crate) fn new(machine: &Machine, identity: Option<&CertificateAndKey>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(chain(&machine.read(CA_FILE)));
-        let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider());
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let mut config = match identity {
             Some(identity) => builder.with_client_auth_cert(chain(&identity.certificate), key(identity)).unwrap(),

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tribune_integration::{
     CertificateAuthority, CertificateFiles, ClusterSettings, Program, TestCluster, long_election_timeout, skip,
 };
@@ -69,7 +69,7 @@ pub(crate) fn connector(identity: &CertificateFiles) -> Result<TlsConnector> {
     let chain = vec![CertificateDer::from_pem_file(&identity.certificate)?];
     let key = PrivateKeyDer::from_pem_file(&identity.key)?;
 
-    let mut config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)?;

@@ -27,7 +27,7 @@ pub(super) struct ProbeTls {
 impl ProbeTls {
     pub(super) fn new(credentials: ProbeCredentials) -> Self {
         Self {
-            provider: Arc::new(rustls::crypto::ring::default_provider()),
+            provider: tribune_trust_store::crypto_provider(),
             credentials: Arc::new(credentials),
             presents_certificate: true,
         }

@@ -246,7 +246,7 @@ pub(crate) fn certificate_for(name: &str) -> (CertificateDer<'static>, Arc<Certi
     let made = rcgen::generate_simple_self_signed(vec![name.into()]).unwrap();
     let certificate = made.cert.der().clone();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).unwrap();
+    let key = tribune_trust_store::crypto_provider().key_provider.load_private_key(key).unwrap();
     (certificate.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)))
 }
 
@@ -268,7 +268,7 @@ pub(crate) async fn respond_over_tls(
     client_ca: Option<CertificateDer<'static>>,
     response: String,
 ) -> (SocketAddr, JoinSet<()>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tribune_trust_store::crypto_provider();
     let versions = rustls::ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
     let builder = match client_ca {
         None => versions.unwrap().with_no_client_auth(),

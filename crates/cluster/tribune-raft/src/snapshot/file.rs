@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::{Buf, Bytes};
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::{Deserialize, Serialize};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Index, KvValue, State};
@@ -499,7 +499,7 @@ fn read_exact(input: &mut impl Read, buffer: &mut [u8]) -> Result<(), SnapshotRe
     })
 }
 
-/// A writer that hashes its input. Uses ring, which is faster than sha2 on CPUs without SHA instructions.
+/// A writer that hashes its input. Uses AWS-LC, which is faster than sha2 on CPUs without SHA instructions.
 struct HashingWriter<W> {
     inner: W,
     hasher: Context,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use reqsign_core::crypto::CryptoProvider;
 use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv};
-use ring::{digest, hmac};
 use tribune_trust_store::{ProxyVariables, TrustedCertificates};
 
 /// Maximum size of a response, in bytes.
@@ -23,7 +23,7 @@ pub(super) async fn signing_context() -> Result<Context, String> {
 }
 
 fn build_client() -> Result<reqwest::Client, Box<dyn std::error::Error + Send + Sync>> {
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let tls = rustls::ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(TrustedCertificates::of_host().into_verifier()?))

@@ -1,11 +1,11 @@
 //! The token pages. A secret is shown once, in the response to the form that creates it, and never again.
 
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::rand::{SystemRandom, generate};
 use axum::response::Response;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use maud::{Markup, html};
-use ring::digest::{SHA256, digest};
-use ring::rand::{SystemRandom, generate};
 use serde_json::json;
 use tracing::debug;
 use tribune_api::QueryParameters;

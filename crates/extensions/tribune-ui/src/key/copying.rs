@@ -1,11 +1,11 @@
 //! Copying and renaming a key. Neither overwrites a key, and both take only the version that the user saw.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use maud::{Markup, html};
-use ring::digest::{Context, SHA256};
 use tribune_api::kv::{KvPair, NACOS_ATTRIBUTES_SUFFIX};
 
 use super::lock::KeyLockHolder;

@@ -3,12 +3,12 @@
 //! The API's recursive delete would also take keys that the user has not seen. So the form identifies the listed keys
 //! and their versions, and each is deleted with a check-and-set.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use maud::{Markup, html};
-use ring::digest::{Context, SHA256};
 use tribune_api::kv::KvPair;
 
 use super::export_link;

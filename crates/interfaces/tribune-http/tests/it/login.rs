@@ -2,11 +2,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use http::Request;
-use ring::rand::SystemRandom;
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 
 use crate::acl::{Caller, bootstrap, shape, start};
@@ -24,9 +24,7 @@ struct Issuer(EcdsaKeyPair);
 impl Issuer {
     fn new() -> Self {
         let scheme = &ECDSA_P256_SHA256_FIXED_SIGNING;
-        let random = SystemRandom::new();
-        let document = EcdsaKeyPair::generate_pkcs8(scheme, &random).unwrap();
-        Self(EcdsaKeyPair::from_pkcs8(scheme, document.as_ref(), &random).unwrap())
+        Self(EcdsaKeyPair::generate(scheme).unwrap())
     }
 
     fn public_key(&self) -> String {

@@ -185,8 +185,7 @@ impl TestNode {
         change: impl FnOnce(&mut DatacenterApiConfig),
         authorizer: impl FnOnce(&Replica) -> Arc<dyn Authorizer>,
     ) -> Self {
-        // Other tests of this process may have chosen the same provider before.
-        let _chosen = rustls::crypto::ring::default_provider().install_default();
+        tribune_trust_store::install_crypto_provider();
         let name = NodeName::new("n1").unwrap();
         let server = ServerInfo {
             id: "11111111-2222-3333-4444-555555555555".to_owned(),

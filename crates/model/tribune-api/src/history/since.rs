@@ -38,7 +38,7 @@ impl HistoryStart {
         // A civil time would ignore an offset, so one without seconds is tried as a timestamp first.
         let time = match text.parse::<jiff::Timestamp>() {
             Ok(time) => time,
-            Err(_) => text.parse::<civil::DateTime>().ok()?.to_zoned(zone).ok()?.timestamp(),
+            Err(_) => text.parse::<civil::DateTime>().ok()?.to_zoned_datetime(zone).ok()?.timestamp(),
         };
         Some(Self::At(Timestamp(u64::try_from(time.as_millisecond()).ok()?)))
     }

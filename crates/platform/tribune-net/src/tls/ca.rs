@@ -8,13 +8,13 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, SanType,
 };
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::PemObject as _;
 use tribune_core::DatacenterName;
 use tribune_core::acl::AclId;
-use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::identity;
-use crate::tls::signing_key::parse_signing_key;
 
 /// Amount by which certificates are backdated, to tolerate clock skew.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
@@ -244,10 +244,9 @@ pub(crate) fn node_params(request: &CertificateRequest) -> Result<CertificatePar
 pub(crate) fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>, AuthorityError> {
     let wrong = |error: &dyn std::fmt::Display| AuthorityError::Ca(error.to_string());
     let (_, pem) = parse_x509_pem(ca.certificate.as_bytes()).map_err(|error| wrong(&error))?;
-    if uses_p521(&pem.contents) {
-        return Err(wrong(&P521_UNSUPPORTED));
-    }
-    let key = parse_signing_key(&ca.key).map_err(|error| wrong(&error))?;
+    // Unlike rcgen's reader, this skips other sections, such as the `EC PARAMETERS` that OpenSSL writes first.
+    let key = PrivateKeyDer::from_pem_slice(ca.key.as_bytes()).map_err(|error| wrong(&error))?;
+    let key = KeyPair::try_from(&key).map_err(|error| wrong(&error))?;
     let parsed = pem.parse_x509().map_err(|error| wrong(&error))?;
     if !parsed.is_ca() {
         return Err(wrong(&"the certificate is not a CA certificate"));

@@ -20,7 +20,7 @@ use rustls::{RootCertStore, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tribune_core::DatacenterName;
-use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
+use tribune_trust_store::crypto_provider;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
@@ -81,7 +81,7 @@ impl TlsFiles {
     fn crypto_provider(&self) -> CryptoProvider {
         // Go also names the ChaCha20 suites without their hash.
         let is_listed = |name: &str| self.cipher_suites.iter().any(|it| it == name || format!("{it}_SHA256") == name);
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = Arc::unwrap_or_clone(crypto_provider());
         provider.cipher_suites.retain(|suite| {
             self.cipher_suites.is_empty() || suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_listed)
         });
@@ -429,26 +429,15 @@ impl CertificateMaterial {
         {
             return Err(bundle.error("contains no CA certificate: specify the CA's certificate"));
         }
-        // A bundle may contain unusable CAs that no peer needs.
-        if let Some(bundle) = bundles.first()
-            && authorities.iter().all(|it| uses_p521(&it.certificate))
-        {
-            return Err(bundle.error(format!("contains no usable CA: {P521_UNSUPPORTED}")));
-        }
 
         let Some((certificate, key)) = own else {
             return Ok(Self { authorities, own_certificate: None, is_issued: false, validity: None, min_version });
         };
         let chain = certificate.certificates()?;
         let CertificateFacts { valid_from, valid_until, .. } = parse_certificate(&certificate, &chain[0])?;
-        let der = key.private_key()?;
-        let advice = if uses_p521(der.secret_der()) {
-            P521_UNSUPPORTED
-        } else {
-            "use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits"
-        };
 
-        let loaded = provider.key_provider.load_private_key(der);
+        let loaded = provider.key_provider.load_private_key(key.private_key()?);
+        let advice = "use an EC key (P-256, P-384 or P-521) or an RSA key of at least 2048 bits";
         let key = loaded.map_err(|_| key.error(format!("contains an unsupported key: {advice}")))?;
         let own = CertifiedKey::new(chain, key);
         match own.keys_match() {

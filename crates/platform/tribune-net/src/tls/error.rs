@@ -4,7 +4,7 @@ use std::io;
 
 use rustls::AlertDescription;
 use tribune_core::CallError;
-use tribune_trust_store::{P521_UNSUPPORTED, is_ca_used_as_leaf};
+use tribune_trust_store::is_ca_used_as_leaf;
 
 use crate::call::ConnectError;
 
@@ -85,7 +85,7 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
             format!("{error}; nodes need both extended key usages, serverAuth and clientAuth")
         }
         UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            format!("it or its CA uses an unsupported algorithm, such as SHA-1 or P-521; {P521_UNSUPPORTED}")
+            "it or its CA uses an unsupported algorithm, such as SHA-1; sign it again with SHA-256".to_owned()
         }
         ApplicationVerificationFailure => {
             "a server issued it to a client agent (auto_encrypt), and it is not, or no longer, valid here; the \

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use base64::Engine as _;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -12,9 +12,6 @@ use sha2::{Digest, Sha256};
 use tribune_core::DatacenterName;
 
 use crate::tls::certificates::TlsCredentials;
-
-/// Length of a line of PEM text (RFC 7468).
-const PEM_LINE_LENGTH: usize = 64;
 
 /// What a server trusts on its WAN port besides the configured CAs.
 #[derive(Default)]
@@ -67,9 +64,7 @@ pub fn authorities_from_pem(text: &str) -> Option<Vec<Vec<u8>>> {
 
 /// Returns CA certificates (DER) as the text of a `ca_file`.
 pub fn authorities_to_pem(authorities: &[Vec<u8>]) -> String {
-    let encode = |der: &Vec<u8>| {
-        let lines = der.chunks(PEM_LINE_LENGTH / 4 * 3).map(|it| base64::engine::general_purpose::STANDARD.encode(it));
-        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.collect::<Vec<_>>().join("\n"))
-    };
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let encode = |der: &Vec<u8>| pem::encode_config(&Pem::new("CERTIFICATE", der.clone()), config);
     authorities.iter().map(encode).collect()
 }

@@ -13,6 +13,7 @@ use rustls_pki_types::PrivateKeyDer;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tribune_core::acl::{HostCredential, HostPublicKey, SecretHash, TokenSecret};
+use tribune_trust_store::crypto_provider;
 use x509_parser::parse_x509_certificate;
 
 use crate::tls::ca::{self, AuthorityError};
@@ -47,8 +48,7 @@ impl HostKey {
         let certificate = params.self_signed(&pair).map_err(ca::generation_error)?;
 
         let private_key = PrivateKeyDer::Pkcs8(pair.serialize_der().into());
-        let provider = rustls::crypto::ring::default_provider();
-        let certificate = CertifiedKey::from_der(vec![certificate.into()], private_key, &provider);
+        let certificate = CertifiedKey::from_der(vec![certificate.into()], private_key, &crypto_provider());
         let certificate = certificate.map_err(|error| AuthorityError::Failed(error.to_string()))?;
         Ok(Self { pair: Arc::new(pair), certificate: Arc::new(certificate) })
     }

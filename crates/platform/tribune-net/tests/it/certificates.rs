@@ -166,6 +166,7 @@ fn usage_and_validity_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<C
         case("for any use", for_use(&[]), ALL),
         case("for another use", for_use(&[ExtendedKeyUsagePurpose::CodeSigning]), NONE),
         case("with a P-384 key", of_key(&rcgen::PKCS_ECDSA_P384_SHA384), ALL),
+        case("with a P-521 key", of_key(&rcgen::PKCS_ECDSA_P521_SHA512), ALL),
         case("with an Ed25519 key", of_key(&rcgen::PKCS_ED25519), ALL),
         case("a self-signed one", named(NAME).self_signed(), NONE),
         case("a forged one", forged(named(NAME).signed_by(root)), NONE),
@@ -230,10 +231,7 @@ fn forged(genuine: CertificateAndKey) -> CertificateAndKey {
 }
 
 fn pem_of(der: &[u8]) -> String {
-    use base64::Engine;
-    let text = base64::engine::general_purpose::STANDARD.encode(der);
-    let lines: Vec<&str> = text.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).unwrap()).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    tribune_net::authorities_to_pem(&[der.to_vec()])
 }
 
 fn outcome(response: Result<bytes::Bytes, CallError>, name: &str) -> String {
@@ -296,6 +294,23 @@ async fn missing_certificate_is_accepted_only_when_optional() {
 }
 
 #[tokio::test]
+async fn a_node_agrees_on_a_post_quantum_key() {
+    let node = Node::tls(&pki::server(&pki::ca(), "dc1"), ClientAuth::Server(None)).await;
+    let config = rustls::ClientConfig::builder_with_provider(tribune_trust_store::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(tribune_trust_store::AnyServerVerifier))
+        .with_no_client_auth();
+    let stream = tokio::net::TcpStream::connect(node.address).await.unwrap();
+    let name = rustls_pki_types::ServerName::try_from("server.dc1.consul").unwrap();
+    let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
+
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
+}
+
+#[tokio::test]
 async fn certificate_with_wrong_key_is_rejected() {
     use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use rustls_pki_types::pem::PemObject;
@@ -305,7 +320,7 @@ async fn certificate_with_wrong_key_is_rejected() {
     let stolen = issued(&ca, CertificateHolder::Server, "dc1");
     let other = issued(&ca, CertificateHolder::Client, "dc1");
     let of = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tribune_trust_store::crypto_provider();
     let key = PrivateKeyDer::from_pem_slice(other.key.as_bytes()).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
     let shown = CertifiedKey::new(vec![of(&stolen.certificate)], key);

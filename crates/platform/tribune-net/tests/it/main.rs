@@ -8,6 +8,7 @@ mod node;
 mod pki;
 
 mod acceptor;
+mod ca_keys;
 mod cancellation;
 mod certificates;
 mod credential_ends;

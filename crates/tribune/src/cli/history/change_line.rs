@@ -73,7 +73,7 @@ impl ChangePrinter {
 
     fn format_time(&self, time: &str) -> String {
         match time.parse::<Timestamp>() {
-            Ok(time) => time.to_zoned(self.time_zone.clone()).strftime("%b %d %H:%M:%S").to_string(),
+            Ok(time) => time.to_zoned_datetime(self.time_zone.clone()).strftime("%b %d %H:%M:%S").to_string(),
             Err(_) => time.to_owned(),
         }
     }

@@ -89,7 +89,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 }
 
 fn verdict_line(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
-    let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
+    let clock = now.to_zoned_datetime(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let faults = problems.iter().filter(|problem| problem.is_critical()).count();
     let has_unreachable = problems.iter().any(|problem| problem.kind == ProblemKind::NodesUnreachable);
     let name = if status.is_rehearsal() {
@@ -287,7 +287,7 @@ fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
         };
         let expires_at = server
             .certificate_ends
-            .map(|expires_at| expires_at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string());
+            .map(|expires_at| expires_at.to_zoned_datetime(TimeZone::UTC).strftime("%Y-%m-%d").to_string());
         vec![
             marked(!server.is_healthy, &server.name),
             state,
@@ -375,7 +375,7 @@ fn maintenance_rows(all: &[MaintenanceStatus], now: Timestamp) -> Vec<Vec<String
 fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> String {
     let since = match check.since {
         Some(since) => {
-            let clock = since.to_zoned(TimeZone::system()).strftime("%H:%M").to_string();
+            let clock = since.to_zoned_datetime(TimeZone::system()).strftime("%H:%M").to_string();
             format!("since {clock}, {}", format_age(since, now))
         }
         None => "start unknown".to_owned(),

@@ -16,9 +16,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ServerConfig, crypto};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tribune_integration::{CertificateFiles, Federation};
 
@@ -181,7 +181,7 @@ fn forge(forgery: Forgery, real: &Response<Incoming>, state: Arc<Mutex<ProxyStat
 
 fn acceptor(identity: &CertificateFiles) -> Result<TlsAcceptor> {
     let chain = vec![CertificateDer::from_pem_file(&identity.certificate)?];
-    let mut config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(tribune_trust_store::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, PrivateKeyDer::from_pem_file(&identity.key)?)?;
