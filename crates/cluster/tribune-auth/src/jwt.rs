@@ -8,7 +8,8 @@
 //! Keys are fetched from an operator-configured URL, and any login attempt can trigger a fetch. Fetches are therefore
 //! rate-limited, single-flight, and restricted in time, size and address, and they never read files.
 //!
-//! jsonwebtoken is not used, because it has no ring backend, and ring is the only cryptography provider allowed.
+//! jsonwebtoken decodes JSON Web Keys and claims, and verifies signatures. It picks its cryptography by Cargo feature,
+//! and panics unless exactly one is enabled, so `rust_crypto` must stay off. It has no ES512.
 
 mod key;
 mod signed_token;

@@ -1,14 +1,9 @@
 //! Public keys, parsed from PEM and from JSON Web Keys.
 
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, EcdsaVerificationAlgorithm, RSA_PKCS1_2048_8192_SHA256,
-    RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384,
-    RSA_PSS_2048_8192_SHA512, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
-};
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use serde::Deserialize;
-use tribune_core::acl::JwtAlgorithm;
+use serde_json::{Map, Value};
 use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::FromDer;
@@ -18,61 +13,36 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 /// Maximum number of keys per source. Large providers publish about ten.
 const KEYS_MAX: usize = 100;
 
-/// A public key that verifies signatures.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A public key that verifies signatures: RSA, P-256 or P-384, and never a shared secret.
+#[derive(Debug)]
 pub(crate) struct VerificationKey {
     /// The key ID (`kid`) by which tokens refer to it.
     pub(crate) id: Option<String>,
     /// The only algorithm that the key may be used with, if specified.
-    algorithm: Option<String>,
-    material: KeyMaterial,
+    algorithm: Option<KeyAlgorithm>,
+    material: DecodingKey,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum KeyMaterial {
-    /// Big-endian integers without leading zeros.
-    Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
-    /// An uncompressed point.
-    P256(Vec<u8>),
-    /// An uncompressed point.
-    P384(Vec<u8>),
-}
-
-/// A signature verification algorithm.
-enum SignatureScheme {
-    Rsa(&'static RsaParameters),
-    P256(&'static EcdsaVerificationAlgorithm),
-    P384(&'static EcdsaVerificationAlgorithm),
-}
-
-/// A key in a JSON Web Key Set. Unsupported key types have other fields.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct JsonWebKey {
-    kty: String,
-    kid: Option<String>,
-    alg: Option<String>,
-    r#use: Option<String>,
-    crv: String,
-    n: String,
-    e: String,
-    x: String,
-    y: String,
-}
-
+/// A key set whose entries are parsed one by one. jsonwebtoken's `JwkSet` fails as a whole if one is malformed.
 #[derive(Deserialize)]
 struct JsonWebKeySet {
-    keys: Vec<serde_json::Value>,
+    keys: Vec<Value>,
 }
 
 impl VerificationKey {
     /// Parses the public keys and certificates in PEM text. Other blocks are ignored.
+    ///
+    /// jsonwebtoken's PEM parser reads only the first block, takes private keys and unsupported curves, and mistakes
+    /// the key in a certificate for an Ed25519 key if the issuer has one.
     pub(crate) fn parse_pem(text: &str) -> Vec<Self> {
         let blocks = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok).take(KEYS_MAX);
         let material = blocks.filter_map(|block| match block.label.as_str() {
-            "PUBLIC KEY" => KeyMaterial::from_public_key(&SubjectPublicKeyInfo::from_der(&block.contents).ok()?.1),
-            "CERTIFICATE" => KeyMaterial::from_public_key(block.parse_x509().ok()?.public_key()),
-            "RSA PUBLIC KEY" => Some(KeyMaterial::from_rsa(&RSAPublicKey::from_der(&block.contents).ok()?.1)),
+            "PUBLIC KEY" => subject_key(&SubjectPublicKeyInfo::from_der(&block.contents).ok()?.1),
+            "CERTIFICATE" => subject_key(block.parse_x509().ok()?.public_key()),
+            "RSA PUBLIC KEY" => {
+                let (_, key) = RSAPublicKey::from_der(&block.contents).ok()?;
+                Some(rsa_key(key.modulus, key.exponent))
+            }
             _ => None,
         });
         material.map(|material| Self { id: None, algorithm: None, material }).collect()
@@ -81,85 +51,81 @@ impl VerificationKey {
     /// Parses the signature keys of supported types from a JSON Web Key Set.
     pub(crate) fn parse_set(json: &[u8]) -> Result<Vec<Self>, serde_json::Error> {
         let set: JsonWebKeySet = serde_json::from_slice(json)?;
-        let keys = set.keys.into_iter().filter_map(|key| Self::from_jwk(serde_json::from_value(key).ok()?));
-        Ok(keys.take(KEYS_MAX).collect())
+        Ok(set.keys.iter().filter_map(parse_jwk).filter_map(Self::from_jwk).take(KEYS_MAX).collect())
     }
 
-    fn from_jwk(key: JsonWebKey) -> Option<Self> {
-        if key.r#use.is_some_and(|purpose| purpose != "sig") {
+    fn from_jwk(jwk: Jwk) -> Option<Self> {
+        if jwk.common.public_key_use.as_ref().is_some_and(|purpose| *purpose != PublicKeyUse::Signature) {
             return None;
         }
 
-        let decode = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
-        let point = |bytes: usize| {
-            let x = decode(&key.x)?;
-            let y = decode(&key.y)?;
-            (x.len() == bytes && y.len() == bytes).then(|| [&[4], x.as_slice(), &y].concat())
-        };
-
-        let material = match (key.kty.as_str(), key.crv.as_str()) {
-            ("RSA", _) => KeyMaterial::rsa(&decode(&key.n)?, &decode(&key.e)?),
-            ("EC", "P-256") => KeyMaterial::P256(point(32)?),
-            ("EC", "P-384") => KeyMaterial::P384(point(48)?),
+        let decoded = DecodingKey::from_jwk(&jwk).ok()?;
+        let material = match (&jwk.algorithm, decoded.kind()) {
+            (AlgorithmParameters::RSA(_), DecodingKeyKind::RsaModulusExponent { n, e }) => rsa_key(n, e),
+            (AlgorithmParameters::EllipticCurve(key), DecodingKeyKind::SecretOrDer(point))
+                if key.x.len() == key.y.len() =>
+            {
+                ec_key(&key.curve, point)?
+            }
             _ => return None,
         };
-        Some(Self { id: key.kid, algorithm: key.alg, material })
+        Some(Self { id: jwk.common.key_id, algorithm: jwk.common.key_algorithm, material })
     }
 
-    /// Returns whether `signature` is a valid signature of `message` by this key.
-    pub(crate) fn verifies(&self, algorithm: JwtAlgorithm, message: &[u8], signature: &[u8]) -> bool {
-        if self.algorithm.as_ref().is_some_and(|only| only != algorithm.as_str()) {
+    /// Returns whether `signature`, in base64, is a valid signature of `message` by this key.
+    pub(crate) fn verifies(&self, algorithm: Algorithm, message: &str, signature: &str) -> bool {
+        if self.algorithm.is_some_and(|only| only != KeyAlgorithm::from(algorithm)) {
             return false;
         }
-        match (&self.material, scheme_of(algorithm)) {
-            (KeyMaterial::Rsa { modulus, exponent }, SignatureScheme::Rsa(scheme)) => {
-                RsaPublicKeyComponents { n: modulus, e: exponent }.verify(scheme, message, signature).is_ok()
-            }
-            (KeyMaterial::P256(point), SignatureScheme::P256(scheme))
-            | (KeyMaterial::P384(point), SignatureScheme::P384(scheme)) => {
-                UnparsedPublicKey::new(scheme, point).verify(message, signature).is_ok()
-            }
-            _ => false,
-        }
+        // The error means that the algorithm is for another type of key.
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm).unwrap_or(false)
     }
 }
 
-impl KeyMaterial {
-    fn from_public_key(key: &SubjectPublicKeyInfo<'_>) -> Option<Self> {
-        match key.parsed().ok()? {
-            PublicKey::RSA(key) => Some(Self::from_rsa(&key)),
-            PublicKey::EC(point) => {
-                let curve = key.algorithm.parameters.as_ref()?.as_oid().ok()?;
-                let is_uncompressed = point.data().first() == Some(&4);
-                match point.data().to_vec() {
-                    point if is_uncompressed && curve == OID_EC_P256 => Some(Self::P256(point)),
-                    point if is_uncompressed && curve == OID_NIST_EC_P384 => Some(Self::P384(point)),
-                    _ => None,
-                }
-            }
+/// Parses an entry of a key set. jsonwebtoken rejects base64 padding, which some providers send, and checks the types
+/// of members that play no part in verification, such as `x5c`. Both are removed first.
+fn parse_jwk(entry: &Value) -> Option<Jwk> {
+    let mut members = Map::new();
+    for (name, value) in entry.as_object()? {
+        let value = match name.as_str() {
+            "n" | "e" | "x" | "y" => Value::from(value.as_str()?.trim_end_matches('=')),
+            "kty" | "crv" => Value::from(value.as_str()?),
+            "kid" | "alg" | "use" => value.clone(),
+            _ => continue,
+        };
+        members.insert(name.clone(), value);
+    }
+    serde_json::from_value(Value::Object(members)).ok()
+}
+
+fn subject_key(key: &SubjectPublicKeyInfo<'_>) -> Option<DecodingKey> {
+    match key.parsed().ok()? {
+        PublicKey::RSA(key) => Some(rsa_key(key.modulus, key.exponent)),
+        PublicKey::EC(point) => match key.algorithm.parameters.as_ref()?.as_oid().ok()? {
+            curve if curve == OID_EC_P256 => ec_key(&EllipticCurve::P256, point.data()),
+            curve if curve == OID_NIST_EC_P384 => ec_key(&EllipticCurve::P384, point.data()),
             _ => None,
-        }
-    }
-
-    fn from_rsa(key: &RSAPublicKey<'_>) -> Self {
-        Self::rsa(key.modulus, key.exponent)
-    }
-
-    fn rsa(modulus: &[u8], exponent: &[u8]) -> Self {
-        let strip = |number: &[u8]| number.iter().copied().skip_while(|byte| *byte == 0).collect();
-        Self::Rsa { modulus: strip(modulus), exponent: strip(exponent) }
+        },
+        _ => None,
     }
 }
 
-fn scheme_of(algorithm: JwtAlgorithm) -> SignatureScheme {
-    match algorithm {
-        JwtAlgorithm::Rs256 => SignatureScheme::Rsa(&RSA_PKCS1_2048_8192_SHA256),
-        JwtAlgorithm::Rs384 => SignatureScheme::Rsa(&RSA_PKCS1_2048_8192_SHA384),
-        JwtAlgorithm::Rs512 => SignatureScheme::Rsa(&RSA_PKCS1_2048_8192_SHA512),
-        JwtAlgorithm::Ps256 => SignatureScheme::Rsa(&RSA_PSS_2048_8192_SHA256),
-        JwtAlgorithm::Ps384 => SignatureScheme::Rsa(&RSA_PSS_2048_8192_SHA384),
-        JwtAlgorithm::Ps512 => SignatureScheme::Rsa(&RSA_PSS_2048_8192_SHA512),
-        JwtAlgorithm::Es256 => SignatureScheme::P256(&ECDSA_P256_SHA256_FIXED),
-        JwtAlgorithm::Es384 => SignatureScheme::P384(&ECDSA_P384_SHA384_FIXED),
-    }
+/// Returns the key for two big-endian integers. Strips leading zeros, with which no signature would verify.
+fn rsa_key(modulus: &[u8], exponent: &[u8]) -> DecodingKey {
+    let strip = |number: &[u8]| -> Vec<u8> { number.iter().copied().skip_while(|byte| *byte == 0).collect() };
+    DecodingKey::from_rsa_raw_components(&strip(modulus), &strip(exponent))
 }
+
+/// Returns the key for an uncompressed point. A `DecodingKey` has no curve, so only its length ties it to an algorithm.
+fn ec_key(curve: &EllipticCurve, point: &[u8]) -> Option<DecodingKey> {
+    let coordinate_bytes = match curve {
+        EllipticCurve::P256 => 32,
+        EllipticCurve::P384 => 48,
+        _ => return None,
+    };
+    let is_uncompressed = point.first() == Some(&4) && point.len() == 1 + 2 * coordinate_bytes;
+    is_uncompressed.then(|| DecodingKey::from_ec_der(point))
+}
+
+#[cfg(test)]
+mod tests;

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use jsonwebtoken::Algorithm;
 use serde::Deserialize;
 use serde_json::Value;
 use tribune_core::acl::JwtAlgorithm;
@@ -11,12 +12,12 @@ use crate::jwt::verifier::Error;
 
 /// A parsed token. None of it is trusted yet.
 pub(crate) struct SignedToken<'a> {
+    text: &'a str,
     /// The signed part: header and claims.
     message: &'a str,
     algorithm: String,
     key_id: Option<String>,
-    claims: &'a str,
-    signature: Vec<u8>,
+    signature: &'a str,
 }
 
 /// The result of verifying a signature against a set of keys.
@@ -30,6 +31,8 @@ pub(crate) enum SignatureVerdict {
     Forged,
 }
 
+/// The header fields that matter here. jsonwebtoken's `Header` also checks the types of unused fields, such as `nonce`,
+/// and its `decode` accepts `b64` as a critical extension.
 #[derive(Deserialize)]
 struct TokenHeader {
     alg: String,
@@ -51,21 +54,25 @@ impl<'a> SignedToken<'a> {
         if crit.is_some() {
             return Err(malformed("unsupported critical header extension"));
         }
+        decode(signature)?;
+
         let message = &token[..header.len() + 1 + claims.len()];
-        Ok(Self { message, algorithm: alg, key_id: kid, claims, signature: decode(signature)? })
+        Ok(Self { text: token, message, algorithm: alg, key_id: kid, signature })
     }
 
     /// Verifies the signature against `keys` with one of the `allowed` algorithms.
     pub(crate) fn verify(&self, keys: &[VerificationKey], allowed: &[JwtAlgorithm]) -> SignatureVerdict {
-        let Some(algorithm) = allowed.iter().copied().find(|allowed| allowed.as_str() == self.algorithm) else {
+        if !allowed.iter().any(|allowed| allowed.as_str() == self.algorithm) {
             return SignatureVerdict::Forged;
-        };
+        }
+        let Ok(algorithm) = self.algorithm.parse::<Algorithm>() else { return SignatureVerdict::Forged };
+
         let is_candidate = |key: &&VerificationKey| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id;
         let mut candidates = keys.iter().filter(is_candidate).peekable();
         let names_key = self.key_id.is_some() && candidates.peek().is_some();
-        if candidates.any(|key| key.verifies(algorithm, self.message.as_bytes(), &self.signature)) {
-            let claims = BASE64_URL_SAFE_NO_PAD.decode(self.claims).ok();
-            let claims = claims.and_then(|json| serde_json::from_slice(&json).ok());
+        if candidates.any(|key| key.verifies(algorithm, self.message, self.signature)) {
+            // The signature is verified, and the caller validates the claims.
+            let claims = jsonwebtoken::dangerous::insecure_decode_claims::<Value>(self.text);
             return claims.map_or(SignatureVerdict::Forged, SignatureVerdict::Genuine);
         }
         if names_key { SignatureVerdict::Forged } else { SignatureVerdict::OfUnknownKey }
@@ -74,3 +81,54 @@ impl<'a> SignedToken<'a> {
 
 #[cfg(test)]
 mod fuzz;
+
+#[cfg(test)]
+mod tests {
+    use jsonwebtoken::EncodingKey;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Signs a token with ES256, whatever its header says, and verifies it.
+    fn verdict_of(header: &Value, claims: &Value) -> Result<SignatureVerdict, Error> {
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let private = EncodingKey::from_ec_der(&pair.serialize_der());
+        let message = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &private, Algorithm::ES256).unwrap();
+        let text = format!("{message}.{signature}");
+        let keys = VerificationKey::parse_pem(&pair.public_key_pem());
+        let token = SignedToken::parse(&text)?;
+        Ok(token.verify(&keys, &JwtAlgorithm::ALL))
+    }
+
+    #[test]
+    fn unused_header_fields_may_have_any_type() {
+        for name in ["typ", "cty", "jwk", "x5c", "nonce", "zip", "b64", "version"] {
+            let mut header = json!({"alg": "ES256"});
+            header[name] = json!(7);
+            assert_eq!(verdict_of(&header, &json!({})), Ok(SignatureVerdict::Genuine(json!({}))), "{name}");
+        }
+    }
+
+    #[test]
+    fn critical_extensions_are_rejected() {
+        for crit in [json!(["b64"]), json!(["exp"]), json!([]), json!("b64")] {
+            let verdict = verdict_of(&json!({"alg": "ES256", "crit": crit, "b64": true}), &json!({}));
+            assert_eq!(verdict, Err(Error::Malformed("unsupported critical header extension")), "{crit}");
+        }
+    }
+
+    #[test]
+    fn unsupported_algorithms_count_as_forgery() {
+        for name in ["none", "HS256", "EdDSA", "ES512", "es256"] {
+            assert_eq!(verdict_of(&json!({"alg": name}), &json!({})), Ok(SignatureVerdict::Forged), "{name}");
+        }
+    }
+
+    #[test]
+    fn claims_are_left_to_the_caller() {
+        for claims in [json!({"exp": 1, "aud": "other"}), json!({"sub": 7, "nbf": "soon"}), json!(7)] {
+            assert_eq!(verdict_of(&json!({"alg": "ES256"}), &claims), Ok(SignatureVerdict::Genuine(claims)));
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! Verifies tokens that were mutated after signing, which must fail, and before signing, which reaches the claims.
 
-use ring::rand::SystemRandom;
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 
 use super::*;
 use crate::fuzzer::fuzz_target;
@@ -24,7 +24,7 @@ fn fuzz_jwt_content() {
     let pair = rcgen::KeyPair::generate().unwrap();
     let random = SystemRandom::new();
     let keys = VerificationKey::parse_pem(&pair.public_key_pem());
-    let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pair.serialize_der(), &random).unwrap();
+    let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pair.serialize_der()).unwrap();
     let seeds = [r#"{"alg":"ES256","kid":"a","typ":"JWT"}.{"sub":"ann","aud":["a","b"],"exp":1800000000}"#];
     fuzz_target!(seeds, "none HS256 ES384 RS256 crit null \\u0041 1e999", |bytes| {
         let parts: Vec<&[u8]> = bytes.splitn(2, |byte| *byte == b'.').collect();

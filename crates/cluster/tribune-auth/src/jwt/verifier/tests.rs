@@ -3,12 +3,12 @@
 use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use ring::rand::SystemRandom;
-use ring::signature::{
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair,
 };
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -32,9 +32,7 @@ impl Signer {
             JwtAlgorithm::Es384 => &ECDSA_P384_SHA384_FIXED_SIGNING,
             _ => &ECDSA_P256_SHA256_FIXED_SIGNING,
         };
-        let random = SystemRandom::new();
-        let document = EcdsaKeyPair::generate_pkcs8(scheme, &random).unwrap();
-        Self { id, pair: EcdsaKeyPair::from_pkcs8(scheme, document.as_ref(), &random).unwrap(), algorithm }
+        Self { id, pair: EcdsaKeyPair::generate(scheme).unwrap(), algorithm }
     }
 
     fn sign(&self, claims: &Value) -> String {
@@ -218,7 +216,7 @@ async fn discovery_document_must_match_its_provider() {
 async fn fetches_enforce_size_limit_and_server_certificate() {
     let signer = Signer::new("a", JwtAlgorithm::Es256);
     let certified = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(tribune_trust_store::crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
