@@ -45,12 +45,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
+use tribune_api::duration_text::DurationPrecision::Fractional;
+use tribune_api::duration_text::format_duration;
 
 pub(crate) use keys::KeyPresses;
 
 use crate::signals::HandledSignals;
 use running_demo::RunningDemo;
-use screen::{Screen, format_duration};
+use screen::Screen;
 
 const COMMANDS_HEADING: &str = "Try these in another terminal";
 
@@ -95,17 +97,18 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
 
 async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> anyhow::Result<()> {
     tour::wait_until_ready(demo).await?;
-    let took = format_duration(demo.started_at.elapsed());
+    let took = format_duration(demo.started_at.elapsed(), Fractional);
     let pages = guide::web_address(&demo.plan);
     demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}"));
     if script {
         show_servers(demo);
         let tour = tokio::time::timeout(SCRIPT_WAIT, tour::run_script(demo));
-        tour.await.with_context(|| format!("the tour timed out after {}", format_duration(SCRIPT_WAIT)))??;
+        tour.await
+            .with_context(|| format!("the tour timed out after {}", format_duration(SCRIPT_WAIT, Fractional)))??;
         if !demo.problems.is_empty() {
             bail!("unexpected results:\n  {}", demo.problems.join("\n  "));
         }
-        demo.screen.heading(&format!("Tour completed in {}", format_duration(demo.started_at.elapsed())));
+        demo.screen.heading(&format!("Tour completed in {}", format_duration(demo.started_at.elapsed(), Fractional)));
         if !keep_alive {
             return Ok(());
         }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 use tribune_api::summary::{BriefService, MAINTENANCE, ServiceSummary};
 
 use crate::api::ApiFailure;
-use crate::duration_text::{duration_text, elapsed};
 use crate::page_request::PageRequest;
 
 /// A health status. Each has both a color and a shape, so that color-blind users can tell them apart.
@@ -230,8 +232,13 @@ pub(crate) fn pairs(pairs: &BTreeMap<String, String>) -> Markup {
 /// Renders the time elapsed since `since`, with the start time on hover. The script keeps it up to date.
 pub(crate) fn lasting(since: Timestamp, now: Timestamp) -> Markup {
     html! {
-        time datetime=(since) title=(since.strftime("%Y-%m-%d %H:%M:%S UTC")) { (duration_text(elapsed(since, now))) }
+        time datetime=(since) title=(since.strftime("%Y-%m-%d %H:%M:%S UTC")) { (format_duration(elapsed(since, now), TwoUnits)) }
     }
+}
+
+/// Returns the time from `since` to `now`, or zero if `since` is in the future.
+pub(crate) fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
+    Duration::try_from(now.duration_since(since)).unwrap_or_default()
 }
 
 /// Formats a count with the singular or plural noun.

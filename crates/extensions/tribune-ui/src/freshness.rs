@@ -8,11 +8,12 @@ use std::time::Duration;
 use http::StatusCode;
 use maud::{Markup, html};
 use tribune_api::diagnosis::{Problem, ProblemKind};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 use tribune_api::federation::DatacenterBody;
 
 use crate::api::{ApiSession, ApiTarget, CURRENT_AGE_MAX};
 use crate::components::{Condition, lasting};
-use crate::duration_text::duration_text;
 use crate::federation::{FederationState, count_services_in, two_round_trips};
 use crate::layout::{Content, LayoutContext, Tab};
 use crate::page_request::PageRequest;
@@ -159,7 +160,7 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
         div.notice.bad.outage role="status" {
             p {
                 (Condition::Critical.sign()) (reason)
-                @if let Some(age) = age { "Showing cached data from " (duration_text(age)) " ago. " }
+                @if let Some(age) = age { "Showing cached data from " (format_duration(age, TwoUnits)) " ago. " }
                 @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
             }
             @if let Some(problem) = cause { p { (with_commands(&problem.next)) } }

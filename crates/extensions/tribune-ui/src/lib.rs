@@ -12,7 +12,6 @@
 mod agent_dns;
 mod api;
 mod config;
-mod duration_text;
 mod permissions;
 
 mod assets;

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 use tribune_api::session::{LABEL_SEPARATOR, SessionEntry};
 use tribune_api::summary::LockSummary;
 
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Pages, counted, unavailable};
-use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
@@ -71,7 +72,7 @@ fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Markup 
                 @if keys.len() > LOCKS_MAX { span.muted { (keys.len() - LOCKS_MAX) " more" } }
             }
             td.wide { (session.ttl) }
-            td.wide.one-piece { (duration_text(Duration::from_nanos(session.lock_delay))) }
+            td.wide.one-piece { (format_duration(Duration::from_nanos(session.lock_delay), TwoUnits)) }
             td.wide.one-piece { (session.behavior) " keys" }
         }
     }

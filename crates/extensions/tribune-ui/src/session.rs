@@ -13,10 +13,11 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use maud::{Markup, html};
 use tribune_api::QueryParameters;
 use tribune_api::acl::TokenEntry;
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 use tribune_api::headers::FORWARDED_FOR;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
-use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
 use crate::login_sessions::LoginSession;
 use crate::page_request::{PageRequest, see_other};
@@ -148,7 +149,7 @@ async fn login_page(request: &PageRequest, from: Option<&str>, error: Option<&st
             } @else {
                 h1 { "Log in" }
             }
-            p { "You will see what the token can read. The session expires after " (duration_text(request.site.config.session_ttl)) ", or when you close the browser." }
+            p { "You will see what the token can read. The session expires after " (format_duration(request.site.config.session_ttl, TwoUnits)) ", or when you close the browser." }
             form method="post" action={ (base) "login" } {
                 (form_token)
                 input type="hidden" name="from" value=[from];

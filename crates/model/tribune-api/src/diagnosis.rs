@@ -32,4 +32,4 @@ pub use quota_status::QuotaStatus;
 pub use responses::StatusResponses;
 pub use rules::{DISK_HUNG_MS, LEASE_IDLE_SECONDS_MAX, RUN_BACKUP_JOB, diagnose, diagnose_each_subject};
 pub(crate) use wording::format_time;
-pub use wording::{format_age, format_seconds, list_names};
+pub use wording::{format_age, list_names};

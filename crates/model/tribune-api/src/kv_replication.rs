@@ -1,9 +1,12 @@
 //! Body of `/v1/tribune/kv-replication`, and the words in which every tool describes a replicated prefix.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use tribune_core::kv_replication::KvCopyFailure;
 
-use crate::diagnosis::format_seconds;
+use crate::duration_text::DurationPrecision::OneUnit;
+use crate::duration_text::format_duration;
 
 /// What a datacenter lets others copy, and what it copies from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +75,7 @@ impl KvCopyBody {
             match self.lag_seconds {
                 None => "lag unknown without a leader".to_owned(),
                 Some(0) => "current".to_owned(),
-                Some(seconds) => format!("up to {} behind", format_seconds(seconds.try_into().unwrap_or(i64::MAX))),
+                Some(seconds) => format!("up to {} behind", format_duration(Duration::from_secs(seconds), OneUnit)),
             }
         } else {
             "first copy incomplete".to_owned()

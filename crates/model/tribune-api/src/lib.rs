@@ -67,6 +67,7 @@ pub mod txn;
 
 pub mod address_translation;
 pub mod diagnosis;
+pub mod duration_text;
 pub mod failure_cause;
 pub mod line_diff;
 pub mod render;

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tribune_agent::operator_socket::{DEFAULT_OPERATOR_SOCKET, probe_operator_socket};
-use tribune_api::diagnosis::format_seconds;
+use tribune_api::duration_text::DurationPrecision::OneUnit;
+use tribune_api::duration_text::format_duration;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
@@ -107,7 +108,7 @@ impl ScopeArguments {
     ) -> anyhow::Result<ApiQueryResponse<T>> {
         let response = self.connection.send(failure, async |client| client.query(&self.apply_to(query)).await)?;
         if let Some(age) = response.cache_age {
-            let age = format_seconds(i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
+            let age = format_duration(age, OneUnit);
             eprintln!("The response is from a cache, and was last confirmed {age} ago. See tribune status.");
         }
         Ok(response)

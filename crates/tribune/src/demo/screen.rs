@@ -1,7 +1,10 @@
-//! The demo's output: aligned columns, readable durations, colors on a terminal, and a progress line.
+//! The demo's output: aligned columns, colors on a terminal, and a progress line.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
+
+use tribune_api::duration_text::DurationPrecision::Fractional;
+use tribune_api::duration_text::format_duration;
 
 use crate::columns::wrap_text;
 
@@ -49,7 +52,7 @@ impl Screen {
     /// Prints a successful step and its duration.
     pub(super) fn done(&mut self, subject: &str, text: &str, took: Option<Duration>) {
         let subject = self.colored(GREEN, &format!("{subject:SUBJECT_WIDTH$}"));
-        let took = took.map(|took| format!("{:>TIME_WIDTH$}", format_duration(took)));
+        let took = took.map(|took| format!("{:>TIME_WIDTH$}", format_duration(took, Fractional)));
         self.two_columns(&subject, text, took.as_deref());
     }
 
@@ -102,17 +105,6 @@ impl Screen {
     }
 }
 
-/// Formats a duration, for example `0.42 ms`, `85 ms`, `1.3 s` or `2 min 5 s`.
-pub(super) fn format_duration(time: Duration) -> String {
-    let seconds = time.as_secs_f64();
-    match seconds {
-        ..0.01 => format!("{:.2} ms", seconds * 1e3),
-        ..0.995 => format!("{:.0} ms", seconds * 1e3),
-        ..59.95 => format!("{seconds:.1} s"),
-        _ => format!("{} min {} s", time.as_secs() / 60, time.as_secs() % 60),
-    }
-}
-
 /// Formats a count with its noun.
 pub(super) fn format_count(count: usize, one: &str) -> String {
     match count {
@@ -135,22 +127,6 @@ pub(super) fn format_list<T: ToString>(items: &[T]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_human_readable() {
-        let cases = [
-            (420, "0.42 ms"),
-            (9_994, "9.99 ms"),
-            (85_400, "85 ms"),
-            (994_000, "994 ms"),
-            (996_000, "1.0 s"),
-            (1_340_000, "1.3 s"),
-            (125_000_000, "2 min 5 s"),
-        ];
-        for (micros, text) in cases {
-            assert_eq!(format_duration(Duration::from_micros(micros)), text);
-        }
-    }
 
     #[test]
     fn lists_are_formatted_as_prose() {

@@ -10,13 +10,15 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use futures::StreamExt;
 use hickory_proto::op::ResponseCode;
+use tribune_api::duration_text::DurationPrecision::Fractional;
+use tribune_api::duration_text::format_duration;
 use tribune_client::health::{self, HealthEntry};
 use tribune_client::{ApiQuery, ApiQueryResponse, Client, Error, Watch};
 
 use super::guide::STALE_MAX;
 use super::plan::{BILLING, DATACENTERS, DemoPlan, REQUEST_TIMEOUT, WEB};
 use super::running_demo::RunningDemo;
-use super::screen::{format_count, format_duration, format_list};
+use super::screen::{format_count, format_list};
 use super::view::{DemoView, dns_name, on_ports};
 use crate::dns_client::{self, SrvPorts};
 
@@ -85,7 +87,7 @@ pub(super) async fn wait_until_ready(demo: &mut RunningDemo) -> anyhow::Result<(
             demo.show_logs();
             bail!(
                 "not ready after {}: {} still missing",
-                format_duration(demo.started_at.elapsed()),
+                format_duration(demo.started_at.elapsed(), Fractional),
                 format_list(&names)
             );
         }
@@ -295,7 +297,7 @@ pub(super) fn report_wait(
     match waited {
         Some(_) => demo.report_result(true, subject, success, waited),
         None => {
-            let text = format!("{missing} after {}", format_duration(STEP_TIMEOUT));
+            let text = format!("{missing} after {}", format_duration(STEP_TIMEOUT, Fractional));
             demo.report_result(false, subject, &text, None);
         }
     }

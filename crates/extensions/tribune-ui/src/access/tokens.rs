@@ -10,15 +10,16 @@ use serde_json::json;
 use tracing::debug;
 use tribune_api::QueryParameters;
 use tribune_api::acl::{AclLink, ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
 use super::{
     actions_with_deletion, description_field, grants, read, read_object, require_unchanged, respond, wants_form,
 };
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, Pages, cancel_button, copyable, filter_field, panel};
+use crate::components::{Condition, Pages, cancel_button, copyable, elapsed, filter_field, panel};
 use crate::difference::difference;
-use crate::duration_text::{duration_text, elapsed};
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
 use crate::session::FORM_FIELD;
@@ -37,7 +38,7 @@ pub(super) fn display_name(token: &TokenEntry) -> &str {
 fn expiry(token: &TokenEntry, now: Timestamp) -> Markup {
     let end: Option<Timestamp> = token.expiration_time.as_deref().and_then(|time| time.parse().ok());
     html! {
-        @if let Some(end) = end { span title=(end) { "in " (duration_text(elapsed(now, end))) } }
+        @if let Some(end) = end { span title=(end) { "in " (format_duration(elapsed(now, end), TwoUnits)) } }
         @else { span.muted { "never" } }
     }
 }

@@ -9,7 +9,7 @@
   // Offset from the server's clock, because the browser's clock may be wrong.
   let skew = Date.now() - Date.parse(body.dataset.now);
 
-  // Same format as duration_text.rs.
+  // Same format as `DurationPrecision::TwoUnits` in tribune-api.
   function durationText(seconds) {
     const two = (large, unit, small, part) => {
       const rest = Math.floor((seconds % large) / small);

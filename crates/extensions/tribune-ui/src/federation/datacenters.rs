@@ -3,13 +3,14 @@
 use axum::response::Response;
 use jiff::Timestamp;
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 use tribune_api::federation::{DatacenterBody, DatacenterState};
 
 use super::{
     CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, certificate_end, is_primary, map, round_trip_text,
 };
-use crate::components::{Condition, counted, lasting, panel};
-use crate::duration_text::{duration_text, elapsed};
+use crate::components::{Condition, counted, elapsed, lasting, panel};
 use crate::freshness::DataFreshness;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
@@ -55,7 +56,7 @@ pub(crate) fn link_state(link: &DatacenterBody, now: Timestamp) -> Markup {
 pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
     html! {
         @if end < now { span.bad { "expired " (lasting(end, now)) " ago" } } @else {
-            span.warn[end.duration_since(now) < CERTIFICATE_VALIDITY_MIN] title=(end) { "in " (duration_text(elapsed(now, end))) }
+            span.warn[end.duration_since(now) < CERTIFICATE_VALIDITY_MIN] title=(end) { "in " (format_duration(elapsed(now, end), TwoUnits)) }
         }
     }
 }
@@ -73,7 +74,7 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
             }
             td.one-piece {
                 (datacenter.summary())
-                @if let Some(age) = datacenter.cache_age() { div.muted.small { "cached " (duration_text(age)) " ago" } }
+                @if let Some(age) = datacenter.cache_age() { div.muted.small { "cached " (format_duration(age, TwoUnits)) " ago" } }
             }
             td.fill {
                 span.bad[link.is_cut_off()] { (link_state(link, request.now)) }

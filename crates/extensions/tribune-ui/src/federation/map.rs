@@ -6,11 +6,12 @@
 use std::f64::consts::TAU;
 
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::OneUnit;
+use tribune_api::duration_text::format_duration;
 use tribune_api::federation::{DatacenterBody, DatacenterState};
 
 use super::{CERTIFICATE_VALIDITY_MIN, DatacenterHealth, certificate_end, is_primary, round_trip_text};
-use crate::components::Condition;
-use crate::duration_text::{duration_text, elapsed};
+use crate::components::{Condition, elapsed};
 use crate::page_request::PageRequest;
 
 /// With more datacenters than this, the map shows only names, on three rings.
@@ -129,10 +130,9 @@ fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPo
 
 fn certificate_note(request: &PageRequest, link: &DatacenterBody) -> Option<String> {
     let end = certificate_end(link).filter(|end| end.duration_since(request.now) < CERTIFICATE_VALIDITY_MIN)?;
-    let left = duration_text(elapsed(request.now, end));
     // Only the largest unit, so that the label fits.
-    let left: Vec<_> = left.split(' ').take(2).collect();
-    Some(if end < request.now { "cert expired".to_owned() } else { format!("cert: {} left", left.join(" ")) })
+    let left = format_duration(elapsed(request.now, end), OneUnit);
+    Some(if end < request.now { "cert expired".to_owned() } else { format!("cert: {left} left") })
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@ use std::collections::HashMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 
 use super::datacenters::link_state;
 use super::{DatacenterHealth, FederationState, map, round_trip_text};
 use crate::components::{Condition, Pages, StatusCounts, choice, counted, filter_field, grouped, panel};
-use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
@@ -194,7 +195,7 @@ fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
                 @else if let Some(relay) = &link.relay { "via " (relay) }
                 @else { (round_trip_text(link)) }
             }
-            @if let Some(age) = health.cache_age() { small { (duration_text(age)) " old" } }
+            @if let Some(age) = health.cache_age() { small { (format_duration(age, TwoUnits)) " old" } }
         }
     }
 }

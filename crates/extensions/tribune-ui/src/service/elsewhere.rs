@@ -1,9 +1,10 @@
 //! A service's health in all datacenters.
 
 use maud::{Markup, html};
+use tribune_api::duration_text::DurationPrecision::TwoUnits;
+use tribune_api::duration_text::format_duration;
 
 use crate::components::{Condition, StatusCounts, panel};
-use crate::duration_text::duration_text;
 use crate::federation::{DatacenterHealth, FederationState, round_trip_text};
 use crate::page_request::PageRequest;
 
@@ -67,7 +68,7 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option
                 @match (counts, datacenter.cache_age()) {
                     (Some(counts), None) if condition.is_none() => span.muted { "last known: " (counts.passing) " of " (counts.total()) },
                     (Some(counts), None) => { (counts.bar()) (counts.passing) " of " (counts.total()) },
-                    (Some(counts), Some(age)) => span.muted { (counts.passing) " of " (counts.total()) ", " (duration_text(age)) " ago" },
+                    (Some(counts), Some(age)) => span.muted { (counts.passing) " of " (counts.total()) ", " (format_duration(age, TwoUnits)) " ago" },
                     // The next cell names the outage.
                     (None, _) if datacenter.outage().is_some() => span.muted { "unknown" },
                     (None, _) => span.muted { (datacenter.unknown_reason().unwrap_or("unknown")) },

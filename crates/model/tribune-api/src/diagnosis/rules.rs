@@ -16,12 +16,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::slice::Chunks;
+use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::wording::{and_more, format_age, format_seconds, format_time, list_names};
+use super::wording::{and_more, format_age, format_time, list_names};
 use super::{BackupShortfall, ClusterStatus, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
 use crate::agent::AWAITS_LOG;
+use crate::duration_text::DurationPrecision::OneUnit;
+use crate::duration_text::format_duration;
 use crate::manual::manual_section;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::AutopilotRole;
@@ -273,7 +276,8 @@ impl Diagnosis<'_> {
         let seconds = vitals.clock_offset_ms / 1000;
         if seconds.abs() >= CLOCK_OFFSET_SECONDS_MAX {
             let direction = if seconds > 0 { "ahead" } else { "behind" };
-            let what = format!("The clock of server {name} is {} {direction}.", format_seconds(seconds.abs()));
+            let offset = format_duration(Duration::from_secs(seconds.unsigned_abs()), OneUnit);
+            let what = format!("The clock of server {name} is {offset} {direction}.");
             let next = format!(
                 "While it runs, it uses the time of the other servers to expire tokens and invitations. Check NTP on \
                  {address} before it restarts."
@@ -496,7 +500,7 @@ impl Diagnosis<'_> {
     fn check_leases(&mut self) {
         for NodeLeaseBody { node, ttl, idle_seconds } in &self.status.leases {
             let Ok(idle @ LEASE_IDLE_SECONDS_MAX..) = i64::try_from(*idle_seconds) else { continue };
-            let idle = format_seconds(idle);
+            let idle = format_duration(Duration::from_secs(idle.unsigned_abs()), OneUnit);
             let what =
                 format!("The lease of node {node} has not been renewed for {idle}, so its services may be outdated.");
             let next = format!(

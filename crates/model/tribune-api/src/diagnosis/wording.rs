@@ -1,28 +1,24 @@
 //! Formats the times, ages and lists of names in the text of a problem.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
+
+use crate::duration_text::DurationPrecision::OneUnit;
+use crate::duration_text::format_duration;
 
 /// Maximum number of names in a message.
 const NAMES_MAX: usize = 5;
 
 /// Formats the time elapsed since `since` with a single unit.
 pub fn format_age(since: Timestamp, now: Timestamp) -> String {
-    format_seconds((now.as_second() - since.as_second()).max(0))
+    let seconds = u64::try_from(now.as_second() - since.as_second()).unwrap_or_default();
+    format_duration(Duration::from_secs(seconds), OneUnit)
 }
 
 /// Formats a time for people, to the minute. The zone is UTC, because the reader may be anywhere.
 pub(crate) fn format_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%d %H:%M UTC").to_string()
-}
-
-/// Formats a number of seconds with a single unit.
-pub fn format_seconds(seconds: i64) -> String {
-    match seconds {
-        ..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min", seconds / 60),
-        3600..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 /// Lists the first names, and counts the others. Replaces control characters, because names are untrusted.

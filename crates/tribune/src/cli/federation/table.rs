@@ -1,7 +1,11 @@
 //! The table of datacenters that `tribune federation` and `tribune status` print.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
-use tribune_api::diagnosis::{format_age, format_seconds};
+use tribune_api::diagnosis::format_age;
+use tribune_api::duration_text::DurationPrecision::OneUnit;
+use tribune_api::duration_text::format_duration;
 use tribune_client::federation::DatacenterBody;
 
 /// The column headings, most important first.
@@ -26,7 +30,7 @@ pub(in crate::cli) fn cells(datacenter: &DatacenterBody, now: Timestamp) -> Vec<
         Some(details.primary),
         Some(details.version),
         certificate_end.map(|end| end.strftime("%Y-%m-%d").to_string()),
-        details.cache_age.map(|seconds| format_seconds(seconds as i64)),
+        details.cache_age.map(|seconds| format_duration(Duration::from_secs(seconds as u64), OneUnit)),
         Some(details.reason),
     ];
     cells.map(|cell| cell.filter(|text| !text.is_empty()).unwrap_or_else(|| NO_VALUE.to_owned())).into()

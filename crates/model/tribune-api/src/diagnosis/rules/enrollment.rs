@@ -5,7 +5,9 @@ use tribune_core::acl::InvitationStatus;
 
 use super::Diagnosis;
 use crate::diagnosis::ProblemKind as Kind;
-use crate::diagnosis::wording::{format_age, format_seconds, list_names};
+use crate::diagnosis::wording::{format_age, list_names};
+use crate::duration_text::DurationPrecision::OneUnit;
+use crate::duration_text::format_duration;
 use crate::invitation::InvitationBody;
 
 /// An invitation with at least this many uses is taken for that of a group whose hosts start unattended.
@@ -71,7 +73,7 @@ impl Diagnosis<'_> {
         } else if max_uses.saturating_sub(*uses) <= (max_uses / u32::from(LAST_PART)).max(1) {
             format!("has been used {uses} of {max_uses} times")
         } else if time_left <= notice {
-            format!("expires in {}", format_seconds(time_left.as_secs().max(0)))
+            format!("expires in {}", format_duration(time_left.try_into().unwrap_or_default(), OneUnit))
         } else {
             return;
         };
