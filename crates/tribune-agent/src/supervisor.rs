@@ -225,6 +225,9 @@ impl ServiceSlot<'_> {
 }
 
 #[cfg(test)]
+pub(crate) mod fixtures;
+
+#[cfg(test)]
 mod tests {
     use std::future::pending;
     use std::time::Duration;

@@ -55,3 +55,48 @@ async fn wait_for_acl_change(replica: Option<&Replica>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+    use tribune_api::acl::builtin_policies;
+    use tribune_core::Command;
+    use tribune_core::acl::{AclChange, AclObject};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, eventually, while_running};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_syncs_after_an_acl_change_but_not_after_an_idle_wait() {
+        let leader = LoneLeader::start().await;
+        let (local_agent, _tasks) = leader.start_agent().await;
+        let (_tokens, token_changes) = watch::channel(());
+        let sync = TokenSync { token_changes, replica: Some(leader.replica.clone()), local_agent };
+        while_running(sync.run(), async {
+            leader.lose_agent_node().await;
+            sleep(ACL_WAIT + RETRY_PAUSE).await;
+            assert!(!leader.has_node(1));
+
+            let put = Vec::from(builtin_policies().map(AclObject::Policy));
+            leader.write(Command::Acl(Box::new(AclChange::Copy { put, removed: Vec::new() }))).await;
+            eventually("the agent syncs", || leader.has_node(1)).await;
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_change_is_synced_and_the_service_ends_with_the_tokens() {
+        let leader = LoneLeader::start().await;
+        let (local_agent, _tasks) = leader.start_agent().await;
+        leader.lose_agent_node().await;
+        let (tokens, token_changes) = watch::channel(());
+        tokens.send(()).unwrap();
+        drop(tokens);
+
+        let sync = TokenSync { token_changes, replica: None, local_agent };
+        timeout(ACL_WAIT, Box::pin(sync.run())).await.unwrap();
+        assert!(leader.has_node(1));
+        leader.stop().await;
+    }
+}

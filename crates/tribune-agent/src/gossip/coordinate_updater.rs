@@ -125,10 +125,13 @@ fn has_moved(from: &Coordinate, to: &Coordinate) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use tribune_core::{Authority, Command, Node, Registration};
     use tribune_raft::{Config, Replica, ReplicaStorage, ServerInfo};
 
     use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, node};
 
     async fn replica() -> Replica {
         let name = NodeName::new("n1").unwrap();
@@ -182,5 +185,29 @@ mod tests {
             assert_eq!(replica.state().coordinate("n1") == Some(&measured), round == ROUNDS_PER_READ, "{round}");
         }
         replica.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn updates_pause_while_consul_is_in_charge_and_end_at_the_stop() {
+        let leader = LoneLeader::start().await;
+        leader.write(Registration::new(node(1)).into()).await;
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        let updater = CoordinateUpdater::new(
+            Arc::new(leader.replica.clone()),
+            Arc::new(tribune_local::OwnAuthority),
+            node(1).name,
+        );
+        let is_idle = Cell::new(true);
+        let stop = CancellationToken::new();
+        let scenario = async {
+            sleep(FIRST_ROUND_DELAY * 2).await;
+            assert!(leader.replica.state().coordinate("n1").is_none());
+            is_idle.set(false);
+            eventually("the coordinate is written", || leader.replica.state().coordinate("n1").is_some()).await;
+            stop.cancel();
+        };
+        tokio::join!(updater.run(pool, || is_idle.get(), stop.clone()), scenario);
+        leader.stop().await;
     }
 }

@@ -135,3 +135,75 @@ impl PoolJoiner {
         outcome.joined > 0 || (outcome.own > 0 && outcome.failures.is_empty())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::supervisor::fixtures::{TestLan, eventually, gossip_address, status_of, while_running};
+
+    const RETRY_INTERVAL: Duration = Duration::from_secs(4);
+
+    /// Returns the joiner of node 1, with the addresses of the nodes in `targets`.
+    fn joiner(pool: &GossipPool, targets: &[u8], retry_max: Option<u64>) -> PoolJoiner {
+        let retry_join = targets.iter().map(|number| gossip_address(*number).to_string()).collect();
+        let joining = JoinSettings { retry_join, retry_interval: RETRY_INTERVAL, retry_max, rejoin_after_leave: false };
+        PoolJoiner { pool: pool.clone(), joining, own_address: gossip_address(1), has_leader: Arc::new(|| true) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn joining_backs_off_and_gives_up_after_retry_max() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        let started = Instant::now();
+        let joining = Box::pin(joiner(&pool, &[1, 2], Some(5)).run());
+        let reason = timeout(Duration::from_secs(60), joining).await.unwrap().unwrap_err();
+        assert!(reason.contains("after 5 attempts"), "{reason}");
+        assert_eq!(started.elapsed().as_secs(), 1 + 2 + 4 + 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_own_address_alone_is_no_failure() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        let joining = Box::pin(joiner(&pool, &[1], Some(1)).run());
+        assert!(timeout(MEMBER_CHECK_INTERVAL * 2, joining).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_member_is_joined_and_another_once_the_node_is_alone() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        while_running(joiner(&pool, &[2, 3], None).run(), async {
+            sleep(RETRY_INTERVAL).await;
+            lan.start(2, &[]).await;
+            eventually("node 2 is joined", || status_of(&pool, 2) == Some(MemberStatus::Alive)).await;
+
+            lan.crash(2);
+            lan.start(3, &[]).await;
+            eventually("node 3 is joined", || status_of(&pool, 3) == Some(MemberStatus::Alive)).await;
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn further_addresses_are_joined_only_without_a_leader() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        lan.join(2, &[]).await;
+        lan.start(3, &[]).await;
+        let has_leader = Arc::new(AtomicBool::new(true));
+        let shared = has_leader.clone();
+        let joiner =
+            PoolJoiner { has_leader: Arc::new(move || shared.load(Ordering::Relaxed)), ..joiner(&pool, &[2, 3], None) };
+        while_running(joiner.run(), async {
+            sleep(LEADERLESS_INTERVAL + MEMBER_CHECK_INTERVAL).await;
+            assert_eq!(status_of(&pool, 3), None);
+
+            has_leader.store(false, Ordering::Relaxed);
+            eventually("node 3 is joined", || status_of(&pool, 3) == Some(MemberStatus::Alive)).await;
+        })
+        .await;
+    }
+}

@@ -99,3 +99,67 @@ fn announced_states(servers: &[GossipMember]) -> BTreeMap<String, u64> {
     }
     states
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+    use tribune_gossip::{ROLE_TAG, SERVER_ROLE};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, member, node, while_running};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sync_request_reaches_the_agent_of_its_node() {
+        let leader = LoneLeader::start().await;
+        let (local_agent, _tasks) = leader.start_agent().await;
+        let mut lan = TestLan::default();
+        let requests = SyncRequests { node: node(1).name, lan_pool: lan.start(1, &[]).await, local_agent };
+        let other = lan.join(2, &[]).await;
+        while_running(requests.clone().follow_direct_requests(), async {
+            leader.lose_agent_node().await;
+            requests.send_sync_request(&node(2).name).await;
+            sleep(REQUESTED_SYNC_INTERVAL * 2).await;
+            assert!(!leader.has_node(1));
+
+            other.request_catalog_sync(&member(1, MemberStatus::Alive, &[])).await.unwrap();
+            eventually("the request of another node is served", || leader.has_node(1)).await;
+            leader.lose_agent_node().await;
+            requests.send_sync_request(&node(1).name).await;
+            eventually("the node's own request is served", || leader.has_node(1)).await;
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restore_starts_a_sync_but_the_first_state_does_not() {
+        let leader = LoneLeader::start().await;
+        let (local_agent, _tasks) = leader.start_agent().await;
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[(ROLE_TAG, SERVER_ROLE)]).await;
+        let requests = SyncRequests { node: node(1).name, lan_pool: pool.clone(), local_agent };
+        while_running(requests.follow_replaced_states(), async {
+            leader.lose_agent_node().await;
+            for tag in [CLUSTER_TAG, "unrelated"] {
+                pool.set_tag(tag, Some("a".to_owned())).await.unwrap();
+                sleep(REQUESTED_SYNC_INTERVAL * 2).await;
+                assert!(!leader.has_node(1), "{tag}");
+            }
+
+            pool.set_tag(RESTORED_TAG, Some("7".to_owned())).await.unwrap();
+            eventually("the agent syncs", || leader.has_node(1)).await;
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[test]
+    fn a_starting_server_does_not_hide_the_last_restore() {
+        let servers = [
+            member(1, MemberStatus::Alive, &[(CLUSTER_TAG, "a"), (RESTORED_TAG, "7")]),
+            member(2, MemberStatus::Alive, &[(CLUSTER_TAG, "a")]),
+            member(3, MemberStatus::Alive, &[(RESTORED_TAG, "9")]),
+        ];
+        assert_eq!(announced_states(&servers), BTreeMap::from([("a".to_owned(), 7)]));
+    }
+}

@@ -53,10 +53,18 @@ impl NodeEvents {
         }
     }
 
-    /// Collects the new events that target this node. Each is evaluated once, on arrival, so that an event for a
-    /// service does not match a node that starts running it days later.
     fn collect_events(&self) {
+        // The lock also keeps the events of concurrent callers in order.
         let mut seen = self.seen_event_ids.lock();
+        for event in self.new_events(&mut seen) {
+            self.received_events.add_event(event);
+        }
+    }
+
+    /// Returns the new events that target this node. Each is evaluated once, on arrival, so that an event for a
+    /// service does not match a node that starts running it days later.
+    fn new_events(&self, seen: &mut BTreeSet<String>) -> Vec<Event> {
+        let mut targeted = Vec::new();
         let arrived = self.lan_pool.events();
         let services = self.local_agent.snapshot();
         for event in arrived.iter().filter(|event| !seen.contains(&event.id)) {
@@ -66,10 +74,11 @@ impl NodeEvents {
                 (service.name.as_str(), service.tags.iter().map(|tag| tag.as_str()))
             });
             if event.is_for_node(self.node.as_str(), services) {
-                self.received_events.add_event(event);
+                targeted.push(event);
             }
         }
         *seen = arrived.iter().map(|event| event.id.clone()).collect();
+        targeted
     }
 }
 
@@ -82,5 +91,46 @@ fn convert_event(event: &UserEvent) -> Event {
         service_filter: event.service_filter.clone(),
         tag_filter: event.tag_filter.clone(),
         ltime: event.lamport_time,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::{InstanceId, ServiceInstance, ServiceName};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, node};
+
+    /// Fires an event, and returns the names of those that the node then collects.
+    async fn collect_after(events: &NodeEvents, event: UserEvent) -> Vec<String> {
+        let pool = &events.lan_pool;
+        let id = pool.fire_event(event).await.unwrap().id;
+        eventually("the event arrives", || pool.events().iter().any(|event| event.id == id)).await;
+        let collected = events.new_events(&mut events.seen_event_ids.lock());
+        collected.iter().map(|event| event.name.to_string()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_event_is_matched_once_against_the_services_at_its_arrival() {
+        let leader = LoneLeader::start().await;
+        let (local_agent, _tasks) = leader.start_agent().await;
+        let mut lan = TestLan::default();
+        let events = NodeEvents {
+            node: node(1).name,
+            lan_pool: lan.start(1, &[]).await,
+            local_agent,
+            received_events: ReceivedEvents::default(),
+            seen_event_ids: Mutex::default(),
+        };
+        let named = |name: &str| UserEvent::new(name, name, Vec::<u8>::new());
+        let for_web = |name: &str| UserEvent { service_filter: "web".to_owned(), ..named(name) };
+        assert_eq!(collect_after(&events, named("all")).await, ["all"]);
+        assert!(collect_after(&events, UserEvent { node_filter: "n2".to_owned(), ..named("other") }).await.is_empty());
+        assert!(collect_after(&events, for_web("early")).await.is_empty());
+
+        let web = ServiceInstance::new(InstanceId::new("web").unwrap(), ServiceName::new("web").unwrap());
+        Box::pin(events.local_agent.register_service(web, Vec::new(), false)).await.unwrap();
+        assert_eq!(collect_after(&events, for_web("late")).await, ["late"]);
+        leader.stop().await;
     }
 }
