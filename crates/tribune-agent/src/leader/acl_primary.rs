@@ -66,3 +66,60 @@ async fn wait_for_other_primary(replica: &Replica, configured: &DatacenterName, 
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::{pending, ready};
+    use std::rc::Rc;
+
+    use tribune_core::federation::{FederationChange, Promotion};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, dc, eventually, while_running};
+
+    async fn promote(leader: &LoneLeader, generation: u64, name: &str) {
+        leader.write(FederationChange::Promote(Promotion { generation, datacenter: dc(name) }).into()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finished_task_is_repeated_only_for_another_primary() {
+        let leader = LoneLeader::start().await;
+        let started = RefCell::new(Vec::new());
+        let task = |primary: DatacenterName| {
+            started.borrow_mut().push(primary);
+            ready(())
+        };
+        while_running(run_for_each_primary(&leader.replica, &dc("dc1"), task), async {
+            promote(&leader, 1, "dc1").await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            promote(&leader, 2, "dc2").await;
+            eventually("a second task starts", || started.borrow().len() >= 2).await;
+        })
+        .await;
+        assert_eq!(started.take(), [dc("dc1"), dc("dc2")]);
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_promotion_cancels_the_running_task() {
+        let leader = LoneLeader::start().await;
+        let held = RefCell::new(Vec::new());
+        let task = |_: DatacenterName| {
+            let guard = Rc::new(());
+            held.borrow_mut().push(Rc::downgrade(&guard));
+            async move {
+                let _guard = guard;
+                pending::<()>().await;
+            }
+        };
+        while_running(run_for_each_primary(&leader.replica, &dc("dc1"), task), async {
+            promote(&leader, 2, "dc2").await;
+            eventually("a second task starts", || held.borrow().len() >= 2).await;
+            let running: Vec<usize> = held.take().iter().map(|guard| guard.strong_count()).collect();
+            assert_eq!(running, [0, 1]);
+        })
+        .await;
+        leader.stop().await;
+    }
+}

@@ -167,3 +167,33 @@ impl CertifiedServers {
 fn call_address(member: &GossipMember) -> SocketAddr {
     membership::rpc_address(member).unwrap_or(member.address)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, SERVER_TAGS, TestLan, dc, server_info};
+
+    fn trusted_names(servers: &CertifiedServers) -> Vec<String> {
+        servers.trusted_members().into_iter().map(|member| member.name).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_server_is_trusted_only_at_its_certified_address() {
+        let leader = LoneLeader::start().await;
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        lan.join(2, SERVER_TAGS).await;
+        lan.join(3, &[]).await;
+        let without_tls = CertifiedServers::new(pool.clone(), leader.replica.clone(), None, dc("dc1"));
+        assert_eq!(trusted_names(&without_tls), ["n1", "n2", "n3"]);
+
+        let servers = CertifiedServers::new(pool, leader.replica.clone(), Some(NodeClient::plain()), dc("dc1"));
+        let ServerInfo { id, address, .. } = server_info(2);
+        assert_eq!(servers.uncertified_servers(), [(id.clone(), address)]);
+        servers.certified.lock().insert(id.clone(), server_info(9).address);
+        assert_eq!(trusted_names(&servers), ["n1", "n3"]);
+        servers.certified.lock().insert(id, address);
+        assert_eq!(trusted_names(&servers), ["n1", "n2", "n3"]);
+        leader.stop().await;
+    }
+}

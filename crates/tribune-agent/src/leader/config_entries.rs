@@ -48,3 +48,40 @@ async fn create_if_missing(term: &LeaderTerm, entry: &ConfigEntry) {
         return;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+    use tribune_core::config_entry::{ConfigContent, ConfigKind, SamenessGroup};
+
+    use super::*;
+    use crate::supervisor::fixtures::LoneLeader;
+
+    fn group(name: &str, is_default_for_failover: bool) -> ConfigEntry {
+        let group = SamenessGroup { is_default_for_failover, includes_local: true, members: Vec::new() };
+        ConfigEntry { name: name.into(), meta: Default::default(), content: ConfigContent::SamenessGroup(group) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn existing_and_rejected_entries_are_skipped() {
+        let leader = LoneLeader::start().await;
+        leader.write(Command::Config(Box::new(ConfigChange::Put { entry: group("a", true), expected: None }))).await;
+
+        // Only one group can be the default.
+        let entries = [group("a", false), group("b", true), group("c", false)];
+        timeout(RETRY_INTERVAL, Box::pin(create_missing_entries(&leader.term, &entries))).await.unwrap();
+        let state = leader.replica.state();
+        let stored: Vec<_> = state.config_entries(ConfigKind::SamenessGroup).map(|it| it.value.clone()).collect();
+        assert_eq!(stored, [group("a", true), group("c", false)]);
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_write_is_not_given_up() {
+        let leader = LoneLeader::start().await;
+        leader.stop().await;
+        let entries = [group("a", false)];
+        let creating = Box::pin(create_missing_entries(&leader.term, &entries));
+        assert!(timeout(RETRY_INTERVAL * 10, creating).await.is_err());
+    }
+}

@@ -43,21 +43,36 @@ impl LeaderDuty for LinkHistory {
 
 /// Logs each lasting disagreement about the primary, and its end. Never returns.
 pub(crate) async fn log_primary_disagreements(links: Links) {
-    let mut disagreement = None;
-    let mut rounds = 0_u32;
-    let mut logged = None;
+    let mut log = DisagreementLog { current: None, rounds: 0, logged: None };
     loop {
         sleep(INTERVAL).await;
-        let current = primary_disagreement(&links.status());
-        rounds = if current == disagreement { rounds.saturating_add(1) } else { 1 };
-        disagreement = current;
-        if rounds == DISAGREEMENT_ROUNDS && logged != disagreement {
-            match &disagreement {
+        if log.observe(primary_disagreement(&links.status())) {
+            match &log.logged {
                 Some(problem) => warn!("{problem}"),
                 None => info!("the reachable datacenters agree about the primary"),
             }
-            logged.clone_from(&disagreement);
         }
+    }
+}
+
+/// Decides when a disagreement, or its end, has lasted long enough to be logged.
+struct DisagreementLog<P> {
+    current: Option<P>,
+    /// The number of consecutive rounds with `current`.
+    rounds: u32,
+    logged: Option<P>,
+}
+
+impl<P: Clone + PartialEq> DisagreementLog<P> {
+    /// Records one round. Returns whether `logged` has changed.
+    fn observe(&mut self, current: Option<P>) -> bool {
+        self.rounds = if current == self.current { self.rounds.saturating_add(1) } else { 1 };
+        self.current = current;
+        let is_due = self.rounds == DISAGREEMENT_ROUNDS && self.logged != self.current;
+        if is_due {
+            self.logged.clone_from(&self.current);
+        }
+        is_due
     }
 }
 
@@ -83,4 +98,22 @@ fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> 
         changes.push(Command::SetDatacenterLink { datacenter: name.clone(), is_cut: false });
     }
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a `!` for each round that logs. A letter in `rounds` is a disagreement, and a dot is none.
+    fn logged_rounds(rounds: &str) -> String {
+        let mut log = DisagreementLog { current: None, rounds: 0, logged: None };
+        let mark = |round: char| if log.observe((round != '.').then_some(round)) { '!' } else { '.' };
+        rounds.chars().map(mark).collect()
+    }
+
+    #[test]
+    fn only_lasting_changes_of_a_disagreement_are_logged() {
+        assert_eq!(logged_rounds("...aa...ab"), "..........");
+        assert_eq!(logged_rounds("aaaa.aaabbb...."), "..!.......!..!.");
+    }
 }

@@ -98,3 +98,44 @@ impl NodeLeases {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::node_lease::LEASE_TTL_KEY;
+    use tribune_core::{Node, Registration};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, eventually, node, while_running};
+
+    const TTL: Duration = Duration::from_secs(10);
+
+    async fn register_leased(leader: &LoneLeader, number: u8) {
+        let meta = [(LEASE_TTL_KEY.into(), GoDuration::from(TTL).to_string().into())].into_iter().collect();
+        leader.write(Registration::new(Node { meta, ..node(number) }).into()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_node_whose_lease_is_not_renewed_is_deregistered() {
+        let leader = LoneLeader::start().await;
+        let leases = NodeLeases::new(leader.replica.clone());
+        let renew = |name: &str| leases.handle(&NodeLeaseRequest::RenewNodeLease(name.to_owned())).len();
+        while_running(leases.run(&leader.term), async {
+            // The first lease has to end the wait of an idle leader.
+            sleep(ROUND_INTERVAL * 2).await;
+            leader.write(Registration::new(node(2)).into()).await;
+            register_leased(&leader, 3).await;
+            register_leased(&leader, 4).await;
+
+            sleep(TTL - ROUND_INTERVAL).await;
+            assert!(leader.has_node(3));
+            assert_eq!(["n2", "n4"].map(renew), [0, 1]);
+            sleep(TTL - ROUND_INTERVAL).await;
+            assert_eq!([2, 3, 4].map(|number| leader.has_node(number)), [true, false, true]);
+
+            eventually("the renewed lease expires", || !leader.has_node(4)).await;
+            assert_eq!(renew("n4"), 0);
+        })
+        .await;
+        leader.stop().await;
+    }
+}

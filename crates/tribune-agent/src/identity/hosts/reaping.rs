@@ -51,3 +51,43 @@ async fn propose_reaping(replica: &Replica, term: &LeaderTerm, hosts: Vec<AclId>
         Err(error) => warn!(%error, "failed to free the names of hosts that are gone"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::Timestamp;
+    use tribune_core::acl::{HostCredential, HostPublicKey, SecretHash, TokenSecret};
+
+    use super::*;
+    use crate::supervisor::fixtures::{LoneLeader, dc, eventually, node, while_running};
+
+    const ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+    async fn enroll(leader: &LoneLeader, number: u8) {
+        let node = node(number).name;
+        let token = SecretHash::of(&TokenSecret::new(node.as_str()));
+        let credential = HostCredential { key: HostPublicKey(vec![number]), token };
+        leader
+            .write(HostChange::AddFirstServer { node, datacenter: dc("dc1"), credential, now: Timestamp(1) }.into())
+            .await;
+    }
+
+    fn is_absent(leader: &LoneLeader, name: &str) -> bool {
+        let state = leader.replica.state();
+        state.is_host_absent(state.acl().host_named(name).unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_host_is_reaped_after_the_timeout_unless_it_is_a_raft_server() {
+        let leader = LoneLeader::start().await;
+        enroll(&leader, 1).await;
+        enroll(&leader, 2).await;
+        while_running(reap_hosts(&leader.replica, &leader.term, ABSENCE_TIMEOUT), async {
+            sleep(ABSENCE_TIMEOUT).await;
+            assert!(!is_absent(&leader, "n2"));
+            eventually("the host is reaped", || is_absent(&leader, "n2")).await;
+            assert!(!is_absent(&leader, "n1"));
+        })
+        .await;
+        leader.stop().await;
+    }
+}
