@@ -264,3 +264,69 @@ async fn propose(replica: &Replica, change: AclChange) -> anyhow::Result<()> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::acl::{HostCredential, HostPublicKey, SecretHash};
+
+    use super::*;
+    use crate::setup::is_setup_pending;
+    use crate::supervisor::fixtures::{LoneLeader, dc, eventually, node, while_running};
+
+    fn completion(leader: &LoneLeader, data_dir: &Path) -> SetupCompletion {
+        SetupCompletion {
+            node: node(1).name,
+            datacenter: dc("dc1"),
+            data_dir: data_dir.into(),
+            invitation: None,
+            replica: leader.replica.clone(),
+            federation: None,
+            wan_tls: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_tokens_wait_for_the_builtin_policies_and_end_the_setup() {
+        let leader = LoneLeader::start().await;
+        let dir = tempfile::tempdir().unwrap();
+        let secret = TokenSecret::new("management");
+        let host = HostCredential { key: HostPublicKey(vec![1]), token: SecretHash::of(&TokenSecret::new("host")) };
+        let first_tokens = Some(FirstTokens { management: SecretHash::of(&secret), host });
+        PendingSetup { first_tokens, primary: None }.write(dir.path()).unwrap();
+        while_running(completion(&leader, dir.path()).run(), async {
+            sleep(SETUP_INTERVAL * 2).await;
+            assert!(leader.replica.state().acl().token_by_secret(&secret).is_none());
+
+            put_objects(&leader.replica, Vec::from(builtin_policies().map(AclObject::Policy))).await.unwrap();
+            eventually("the setup file is deleted", || !is_setup_pending(dir.path())).await;
+        })
+        .await;
+        let state = leader.replica.state();
+        assert!(state.acl().token_by_secret(&secret).is_some());
+        assert!(state.acl().host_named("n1").is_some());
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_setup_file_is_applied_and_kept_until_the_primary_is_joined() {
+        let leader = LoneLeader::start().await;
+        let dir = tempfile::tempdir().unwrap();
+        while_running(completion(&leader, dir.path()).run(), async {
+            sleep(SETUP_INTERVAL * 2).await;
+            let primary = InvitingPrimary {
+                name: dc("dc2"),
+                authorities: vec![vec![1]],
+                addresses: Vec::new(),
+                is_forced: false,
+            };
+            PendingSetup { first_tokens: None, primary: Some(primary) }.write(dir.path()).unwrap();
+            eventually("the primary is admitted", || leader.replica.state().acl().admission(&dc("dc2")).is_some())
+                .await;
+
+            sleep(SETUP_INTERVAL * 2).await;
+            assert!(is_setup_pending(dir.path()), "a server without a WAN port cannot join");
+        })
+        .await;
+        leader.stop().await;
+    }
+}

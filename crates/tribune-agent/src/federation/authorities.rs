@@ -74,11 +74,7 @@ impl Federation {
     }
 
     fn apply_authorities(&self, acl: &AclTable, known: &AuthoritiesByName) -> AuthoritiesByName {
-        // A datacenter that shares the external CA has it in `ca_file`, where an operator may just have replaced it.
-        let has_shared_ca = acl.admission(&self.own_datacenter).is_some_and(|own| own.has_shared_ca);
-        let recorded = acl.admissions().filter(|it| it.datacenter != self.own_datacenter && !it.authorities.is_empty());
-        let recorded = recorded.filter(|it| !(has_shared_ca && it.has_shared_ca));
-        let current: AuthoritiesByName = recorded.map(|it| (it.datacenter.clone(), it.authorities.clone())).collect();
+        let current = recorded_authorities(acl, &self.own_datacenter);
 
         // Used and revoked invitations count, so that their holders can repeat a request or learn why it fails.
         let invitations = acl.invitations().filter(|it| matches!(it.role, InvitedRole::Datacenter { .. }));
@@ -91,5 +87,41 @@ impl Federation {
             self.links.retry_link(name);
         }
         current
+    }
+}
+
+/// Returns the CAs of other datacenters that `own` takes from the log.
+fn recorded_authorities(acl: &AclTable, own: &DatacenterName) -> AuthoritiesByName {
+    // A datacenter that shares the external CA has it in `ca_file`, where an operator may just have replaced it.
+    let has_shared_ca = acl.admission(own).is_some_and(|own| own.has_shared_ca);
+    let recorded = acl.admissions().filter(|it| it.datacenter != *own && !it.authorities.is_empty());
+    let recorded = recorded.filter(|it| !(has_shared_ca && it.has_shared_ca));
+    recorded.map(|it| (it.datacenter.clone(), it.authorities.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::Index;
+    use tribune_core::acl::AclObject;
+
+    use super::*;
+    use crate::supervisor::fixtures::dc;
+
+    #[test]
+    fn recorded_cas_are_trusted_except_the_own_and_a_shared_one() {
+        let with_ca = |name: &str| DatacenterAdmission::with_authorities(dc(name), vec![name.as_bytes().to_vec()]);
+        let admissions = [
+            DatacenterAdmission { has_shared_ca: true, ..with_ca("dc1") },
+            DatacenterAdmission { has_shared_ca: true, ..with_ca("dc2") },
+            with_ca("dc3"),
+            DatacenterAdmission::new(dc("dc4"), None),
+        ];
+        let copy = AclChange::Copy { put: Vec::from(admissions.map(AclObject::Admission)), removed: Vec::new() };
+        let mut state = State::default();
+        state.apply(Index(1), &Command::Acl(Box::new(copy)));
+
+        let trusted_by = |own: &str| Vec::from_iter(recorded_authorities(state.acl(), &dc(own)).into_keys());
+        assert_eq!(trusted_by("dc1"), [dc("dc3")]);
+        assert_eq!(trusted_by("dc3"), [dc("dc1"), dc("dc2")]);
     }
 }

@@ -31,6 +31,31 @@ pub(crate) struct CaReports {
     pub(crate) roots: Arc<TrustedRoots>,
 }
 
+/// Decides when reports are sent: at once if the datacenters differ from the last ones, and otherwise after a backoff.
+struct CaReportSchedule {
+    backoff: Backoff,
+    due: Instant,
+    previous: Vec<DatacenterName>,
+}
+
+impl CaReportSchedule {
+    fn new(now: Instant) -> Self {
+        Self { backoff: REPORT_BACKOFF, due: now, previous: Vec::new() }
+    }
+
+    fn is_due(&self, targets: &[DatacenterName], now: Instant) -> bool {
+        targets != self.previous.as_slice() || now >= self.due
+    }
+
+    fn note_reports(&mut self, targets: Vec<DatacenterName>, now: Instant) {
+        if targets != self.previous {
+            self.backoff.reset();
+        }
+        self.due = now + self.backoff.next_delay();
+        self.previous = targets;
+    }
+}
+
 impl LeaderDuty for CaReports {
     fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
         Box::pin(self.federation.report_rotations(term, &self.replica, &self.roots))
@@ -40,9 +65,7 @@ impl LeaderDuty for CaReports {
 impl Federation {
     /// Never returns.
     async fn report_rotations(&self, term: &LeaderTerm, replica: &Replica, roots: &TrustedRoots) {
-        let mut backoff = REPORT_BACKOFF;
-        let mut due = Instant::now();
-        let mut previous = Vec::new();
+        let mut schedule = CaReportSchedule::new(Instant::now());
         loop {
             sleep(CHECK_INTERVAL).await;
             // Until the retirement, a server of this datacenter may still present a certificate of the old root.
@@ -52,15 +75,12 @@ impl Federation {
             let mut targets = self.reachability();
             targets.retain(|name, is_reachable| *is_reachable && self.is_outdated(name, history.version.generation));
             let targets: Vec<DatacenterName> = targets.into_keys().collect();
-            if targets != previous {
-                backoff.reset();
-            } else if Instant::now() < due {
+            if !schedule.is_due(&targets, Instant::now()) {
                 continue;
             }
             let calls: Vec<_> = targets.iter().map(|name| self.report_to(name, &history)).collect();
             join_all(calls).await;
-            due = Instant::now() + backoff.next_delay();
-            previous = targets;
+            schedule.note_reports(targets, Instant::now());
         }
     }
 
@@ -97,5 +117,27 @@ impl Federation {
             }
             outcome => debug!(dc = %name, ?outcome, "a datacenter has not confirmed the new root of this one"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::dc;
+
+    #[test]
+    fn reports_back_off_until_the_outdated_datacenters_change() {
+        let start = Instant::now();
+        let mut schedule = CaReportSchedule::new(start);
+        let mut reported = Vec::new();
+        for round in 1..=12 {
+            let now = start + CHECK_INTERVAL * round;
+            let targets = if round < 10 { vec![dc("dc2")] } else { vec![dc("dc2"), dc("dc3")] };
+            if schedule.is_due(&targets, now) {
+                schedule.note_reports(targets, now);
+                reported.push(round);
+            }
+        }
+        assert_eq!(reported, [1, 2, 4, 8, 10, 11]);
     }
 }

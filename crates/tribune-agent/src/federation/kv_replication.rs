@@ -183,3 +183,57 @@ impl KeyReplication {
         self.progress.send_modify(|copies| drop(copies.insert(prefix.clone(), progress.clone())));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::Index;
+    use tribune_core::kv_replication::{KvCopyFailure, KvCopyPosition, KvOrigin};
+
+    use super::*;
+    use crate::supervisor::fixtures::dc;
+
+    fn copy(completed_at: Option<Timestamp>) -> KvCopy {
+        let prefix = KvKey::new("app/").unwrap();
+        KvCopy {
+            subscription: KvSubscription { prefix, source: dc("dc2"), origin: KvOrigin(1), bytes_max: 1024 },
+            revision: Index(1),
+            position: KvCopyPosition::default(),
+            is_staging: false,
+            bytes: 0,
+            completed_at,
+            session_keys: Default::default(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_copy_is_behind_only_after_time_to_catch_up() {
+        let old = copy(Some(Timestamp(1)));
+        let mut progress = KvCopyProgress::default();
+        progress.record(Some(KvCopyStep::Staged), None);
+        assert!(!progress.is_behind(&old));
+        sleep(LAG_MAX).await;
+        assert!(progress.is_behind(&old));
+
+        progress.record(None, Some(KvCopyFailure::Unreachable.into()));
+        progress.record(Some(KvCopyStep::Fetching), None);
+        assert!(!progress.is_behind(&old), "the time starts over after a freeze");
+        sleep(LAG_MAX).await;
+        progress.record(Some(KvCopyStep::Current), None);
+        assert_eq!(progress.lag(&old), Some(Duration::ZERO));
+        assert!(!progress.is_behind(&old));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_first_copy_is_behind_after_several_unpublished_passes() {
+        let first = copy(None);
+        let mut progress = KvCopyProgress::default();
+        progress.record(Some(KvCopyStep::Staged), None);
+        sleep(LAG_MAX).await;
+        for _ in 0..UNPUBLISHED_PASSES_MAX {
+            assert!(!progress.is_behind(&first));
+            progress.record(Some(KvCopyStep::Outdated), None);
+        }
+        assert_eq!(progress.lag(&first), None);
+        assert!(progress.is_behind(&first));
+    }
+}

@@ -247,3 +247,57 @@ fn is_same_server(one: &GossipMember, two: &GossipMember) -> bool {
         && membership::is_server(one)
         && membership::rpc_address(one) == membership::rpc_address(two)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::{SERVER_TAGS, member, server_info};
+
+    fn alive(number: u8) -> GossipMember {
+        member(number, MemberStatus::Alive, SERVER_TAGS)
+    }
+
+    fn record(servers: &VerifiedServers, number: u8, responds: bool) {
+        servers.record_call(server_info(number).address, alive(number), responds);
+    }
+
+    fn selected(servers: &VerifiedServers, listed: &[GossipMember]) -> Vec<String> {
+        servers.select(listed).into_iter().map(|member| member.name).collect()
+    }
+
+    #[test]
+    fn unverified_servers_are_used_only_while_no_verified_one_is_alive() {
+        let servers = VerifiedServers::new(None);
+        record(&servers, 2, false);
+        assert_eq!(selected(&servers, &[alive(1), alive(2)]), ["n1", "n2"]);
+        record(&servers, 1, true);
+        assert_eq!(selected(&servers, &[alive(1), alive(2)]), ["n1"]);
+        assert_eq!(selected(&servers, &[member(1, MemberStatus::Failed, SERVER_TAGS), alive(2)]), ["n1", "n2"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unlisted_server_is_used_while_it_responds_and_forgotten_after_a_long_silence() {
+        let servers = VerifiedServers::new(None);
+        record(&servers, 1, true);
+        assert_eq!(selected(&servers, &[alive(2)]), ["n1"]);
+        record(&servers, 1, false);
+        assert_eq!(selected(&servers, &[alive(2)]), ["n2"]);
+
+        sleep(SILENCE_MAX - RETRY_PAUSE).await;
+        record(&servers, 1, false);
+        assert_eq!(servers.servers.load().len(), 1);
+        sleep(RETRY_PAUSE * 2).await;
+        record(&servers, 1, false);
+        assert!(servers.servers.load().is_empty());
+    }
+
+    #[test]
+    fn a_server_that_has_left_is_forgotten_only_once_it_is_silent() {
+        let servers = VerifiedServers::new(None);
+        for (responds, kept) in [(true, 1), (false, 0)] {
+            record(&servers, 1, responds);
+            servers.follow_gossip(&[member(1, MemberStatus::Left, SERVER_TAGS)]);
+            assert_eq!(servers.servers.load().len(), kept);
+        }
+    }
+}

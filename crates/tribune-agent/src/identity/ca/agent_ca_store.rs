@@ -171,3 +171,66 @@ async fn fetch_ca(server: &LocalServer, other: &ServerInfo) -> Option<Option<Age
     let response = server.rpc_client.post(&to, NodeCall::AgentCa.path(), Bytes::new(), deadline).await.ok()?;
     rmp_serde::from_slice::<Option<AgentCa>>(&response).ok().map(|ca| ca.filter(AgentCa::is_usable))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::time::sleep;
+    use tribune_net::NodeClient;
+
+    use super::*;
+    use crate::local_server::server_addresses::ServerAddresses;
+    use crate::supervisor::fixtures::{LoneLeader, SERVER_TAGS, TestLan, dc, eventually, server_info, while_running};
+
+    async fn local_server(leader: &LoneLeader, lan: &mut TestLan) -> LocalServer {
+        let pool = lan.start(1, SERVER_TAGS).await;
+        LocalServer {
+            replica: leader.replica.clone(),
+            addresses: Arc::new(ServerAddresses::new(pool.clone())),
+            pool,
+            rpc_client: NodeClient::plain(),
+            datacenter: dc("dc1"),
+            own_info: server_info(1),
+        }
+    }
+
+    fn active_id(store: &AgentCaStore) -> Option<String> {
+        let active = store.active.borrow().clone();
+        active.map(|ca| ca.id.clone())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_generates_a_ca_once_and_keeps_it_across_restarts() {
+        let leader = LoneLeader::start().await;
+        let mut lan = TestLan::default();
+        let server = local_server(&leader, &mut lan).await;
+        let dir = tempfile::tempdir().unwrap();
+        let mut ids = Vec::new();
+        for _ in 0..2 {
+            let store = AgentCaStore::open(Some(&dir.path().to_owned()), false).unwrap();
+            while_running(store.run(&server), eventually("a CA is active", || active_id(&store).is_some())).await;
+            ids.push(active_id(&store));
+        }
+        assert_eq!(ids[0], ids[1]);
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_migrating_leader_waits_for_the_imported_ca() {
+        let leader = LoneLeader::start().await;
+        let mut lan = TestLan::default();
+        let server = local_server(&leader, &mut lan).await;
+        let store = AgentCaStore::open(None, true).unwrap();
+        while_running(store.run(&server), async {
+            sleep(UNSETTLED_INTERVAL * 4).await;
+            assert!(store.stored().is_none());
+
+            let imported = AgentCa::generate(uuid::Uuid::new_v4().to_string()).unwrap();
+            timeout(SETTLED_INTERVAL, store.import(imported.clone())).await.unwrap();
+            assert_eq!(active_id(&store).as_ref(), Some(&imported.id));
+        })
+        .await;
+        leader.stop().await;
+    }
+}

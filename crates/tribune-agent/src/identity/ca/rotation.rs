@@ -76,6 +76,12 @@ struct ServerCaReport {
     report: CaReport,
 }
 
+/// Decides when a server compares its CA with those of the others.
+struct CaComparisonSchedule {
+    backoff: Backoff,
+    compared: Instant,
+}
+
 impl LeaderDuty for CaRotation {
     /// The term is not needed, because a rotation writes only to the CA files and the Raft configuration.
     fn lead<'a>(&'a self, _: &'a LeaderTerm) -> BoxFuture<'a, ()> {
@@ -138,8 +144,7 @@ impl CaRotation {
     pub(crate) async fn follow_servers(&self) {
         let roots = &self.security.roots;
         let mut announced = CaVersion::default();
-        let mut backoff = COMPARISON_BACKOFF;
-        let mut compared = Instant::now();
+        let mut schedule = CaComparisonSchedule::new(Instant::now());
         let mut reported = String::new();
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -151,11 +156,7 @@ impl CaRotation {
             // The others may reject this server because its root has been retired.
             let is_cut_off = !self.server.replica.leader_status().known_leader;
             let may_lag = is_cut_off || roots.version().is_rotating() || roots.lags_behind_servers(&self.server.pool);
-            if !may_lag {
-                backoff.reset();
-            }
-            let interval = if may_lag { backoff.delay() } else { COMPARISON_INTERVAL };
-            if compared.elapsed() < interval {
+            if !schedule.is_due(may_lag, Instant::now()) {
                 continue;
             }
 
@@ -168,8 +169,7 @@ impl CaRotation {
                 warn!(why = %reason, "failed to copy the datacenter's new CA; retrying");
             }
             reported = reason;
-            compared = Instant::now();
-            let _elapsed = backoff.next_delay();
+            schedule.note_comparison(Instant::now());
         }
     }
 
@@ -298,6 +298,26 @@ impl CaRotation {
     }
 }
 
+impl CaComparisonSchedule {
+    fn new(now: Instant) -> Self {
+        Self { backoff: COMPARISON_BACKOFF, compared: now }
+    }
+
+    /// `may_lag` is whether there is a reason to expect a later CA. Without one, the backoff starts over.
+    fn is_due(&mut self, may_lag: bool, now: Instant) -> bool {
+        if !may_lag {
+            self.backoff.reset();
+        }
+        let interval = if may_lag { self.backoff.delay() } else { COMPARISON_INTERVAL };
+        now - self.compared >= interval
+    }
+
+    fn note_comparison(&mut self, now: Instant) {
+        self.compared = now;
+        let _elapsed = self.backoff.next_delay();
+    }
+}
+
 /// Returns whether a server was expelled after the key was made. A rebuilt datacenter starts its indexes again.
 pub(crate) fn is_held_by_expelled(ca: &AgentCa, state: &State) -> bool {
     let expulsion = state.acl().last_server_expulsion();
@@ -330,4 +350,29 @@ pub(crate) async fn respond_with_ca(
     }
     debug!(host = %host.node, generation = ca.version.generation, "sending the signing key to an enrolled server");
     encode_message(&ca)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Advances to the next comparison, and returns the milliseconds until then.
+    fn next_pause(schedule: &mut CaComparisonSchedule, may_lag: bool) -> u128 {
+        let mut pause = CHECK_INTERVAL;
+        let start = schedule.compared;
+        while !schedule.is_due(may_lag, start + pause) {
+            pause += CHECK_INTERVAL;
+        }
+        schedule.note_comparison(start + pause);
+        pause.as_millis()
+    }
+
+    #[test]
+    fn comparisons_back_off_while_a_later_ca_is_expected_and_are_rare_otherwise() {
+        let mut schedule = CaComparisonSchedule::new(Instant::now());
+        assert_eq!([true; 5].map(|may_lag| next_pause(&mut schedule, may_lag)), [250, 500, 1000, 2000, 2000]);
+        assert!(!schedule.is_due(false, schedule.compared + CHECK_INTERVAL));
+        assert_eq!(next_pause(&mut schedule, true), 250);
+        assert_eq!(next_pause(&mut schedule, false), COMPARISON_INTERVAL.as_millis());
+    }
 }
