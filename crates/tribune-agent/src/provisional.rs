@@ -135,11 +135,9 @@ pub(crate) async fn announce_provisional_status(server: LocalServer) {
     let mut announced = None;
     let mut announced_at = Instant::now();
     let mut was_full = false;
-    let id_of = |status: Option<ProvisionalStatus>| status.map(|it| it.id);
     loop {
         let status = server.replica.provisional_status();
-        let is_due = id_of(status) != id_of(announced) || announced_at.elapsed() >= COUNT_INTERVAL;
-        if is_due && status != announced {
+        if is_announcement_due(status, announced, announced_at.elapsed()) {
             server.announce_tag(ProvisionalStatus::TAG, status.map(|status| status.to_string())).await;
             record_gauges(status);
             announced = status;
@@ -152,5 +150,32 @@ pub(crate) async fn announce_provisional_status(server: LocalServer) {
             was_full = is_full;
         }
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns whether `status` has to replace one that was announced `age` ago.
+fn is_announcement_due(status: Option<ProvisionalStatus>, announced: Option<ProvisionalStatus>, age: Duration) -> bool {
+    let is_same_catalog = status.map(|it| it.id) == announced.map(|it| it.id);
+    status != announced && (!is_same_catalog || age >= COUNT_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_catalog_is_announced_at_once_and_another_count_after_an_interval() {
+        let status = |id, differing_nodes| Some(ProvisionalStatus { id, since: 1, differing_nodes });
+        for (current, announced, expected) in [
+            (None, None, [false, false]),
+            (status(1, 0), None, [true, true]),
+            (status(1, 0), status(1, 0), [false, false]),
+            (status(1, 5), status(1, 0), [false, true]),
+            (status(2, 0), status(1, 0), [true, true]),
+            (None, status(1, 0), [true, true]),
+        ] {
+            let due = [Duration::ZERO, COUNT_INTERVAL].map(|age| is_announcement_due(current, announced, age));
+            assert_eq!(due, expected, "{current:?} after {announced:?}");
+        }
     }
 }

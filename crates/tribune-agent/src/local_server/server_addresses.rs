@@ -134,6 +134,7 @@ mod tests {
     use tribune_core::NodeName;
 
     use super::*;
+    use crate::supervisor::fixtures::{SERVER_TAGS, TestLan, server_info};
 
     #[test]
     fn a_living_server_is_not_renamed_by_a_member_with_its_id_and_address() {
@@ -141,5 +142,27 @@ mod tests {
         let named = |name| ServerInfo { id: "id".to_owned(), name: NodeName::new(name).unwrap(), address };
         assert_eq!(choose_member(&named("s2"), address, vec![named("aaa"), named("s2")]), Some(named("s2")));
         assert_eq!(choose_member(&named("s2"), address, vec![named("renamed")]), Some(named("renamed")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_stay_at_a_responding_address_and_move_on_after_a_failure() {
+        let mut lan = TestLan::default();
+        let addresses = ServerAddresses::new(lan.start(1, SERVER_TAGS).await);
+        lan.join(2, SERVER_TAGS).await;
+        let gossiped = server_info(2).address;
+        let logged = server_info(9).address;
+        let server = ServerInfo { address: logged, ..server_info(2) };
+        let call = |is_reached| {
+            let address = addresses.next_address(&server);
+            addresses.record_call(&server, address, is_reached);
+            address
+        };
+        assert_eq!([false, true, true].map(call), [gossiped, logged, logged]);
+        assert_eq!(addresses.verified_info(&server), None, "the server has not responded at the gossiped address");
+
+        addresses.record_call(&server, gossiped, true);
+        assert_eq!(addresses.verified_info(&server), Some(server_info(2)));
+        addresses.record_call(&server, gossiped, false);
+        assert_eq!(addresses.verified_info(&server), None);
     }
 }

@@ -88,9 +88,14 @@ fn read_stamps(sources: &ConfigSources, tls: &TlsSettings) -> Vec<FileStamp> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
+    use std::path::Path;
+
+    use tokio::time::timeout;
 
     use super::*;
     use crate::config::ConfigSource;
+    use crate::live_settings::{ReloadRequests, ReloadResult};
+    use crate::supervisor::fixtures::while_running;
 
     #[test]
     fn added_removed_and_relinked_files_are_changes() {
@@ -112,5 +117,51 @@ mod tests {
         assert!(has_changed());
         fs::remove_file(path("a.hcl")).unwrap();
         assert!(has_changed());
+    }
+
+    /// Watches a configuration file that was read at `read_at`.
+    fn watch_file(file: &Path, read_at: SystemTime) -> (ConfigFileWatch, ReloadRequests) {
+        fs::write(file, "").unwrap();
+        let sources = ConfigSources { files: vec![ConfigSource::Path(file.to_owned())], ..ConfigSources::default() };
+        let (reloads, requests) = ReloadHandle::new();
+        let tls = watch::Sender::new(TlsSettings::default()).subscribe();
+        (ConfigFileWatch { sources, read_at, tls, reloads }, requests)
+    }
+
+    /// Returns whether a reload is requested within `time`, and responds to it with `result`.
+    async fn reloads_within(requests: &mut ReloadRequests, time: Duration, result: ReloadResult) -> bool {
+        let request = timeout(time, requests.pending.recv()).await;
+        request.is_ok_and(|reply| reply.unwrap().send(result).is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_is_reloaded_once_the_files_have_settled() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a.hcl");
+        let (files, mut requests) = watch_file(&file, SystemTime::now() + Duration::from_secs(3600));
+        while_running(files.run(), async {
+            // The half puts each of the following writes between two polls.
+            assert!(!reloads_within(&mut requests, POLL_INTERVAL * 5 / 2, Ok(Default::default())).await);
+            for lines in 1..=3 {
+                fs::write(&file, "\n".repeat(lines)).unwrap();
+                assert!(!reloads_within(&mut requests, POLL_INTERVAL, Ok(Default::default())).await, "{lines}");
+            }
+            assert!(reloads_within(&mut requests, POLL_INTERVAL, Ok(Default::default())).await);
+            assert!(!reloads_within(&mut requests, POLL_INTERVAL * 4, Ok(Default::default())).await);
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_during_startup_is_reloaded_until_that_succeeds() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, mut requests) = watch_file(&dir.path().join("a.hcl"), UNIX_EPOCH);
+        while_running(files.run(), async {
+            assert!(reloads_within(&mut requests, POLL_INTERVAL * 2, Err(anyhow::anyhow!("invalid"))).await);
+            assert!(!reloads_within(&mut requests, RETRY_PAUSE - POLL_INTERVAL, Ok(Default::default())).await);
+            assert!(reloads_within(&mut requests, POLL_INTERVAL * 3, Ok(Default::default())).await);
+            assert!(!reloads_within(&mut requests, RETRY_PAUSE * 2, Ok(Default::default())).await);
+        })
+        .await;
     }
 }

@@ -114,3 +114,23 @@ impl SecondOpinionSources {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::{eventually, while_running};
+
+    #[tokio::test(start_paused = true)]
+    async fn configured_checks_follow_a_reload() {
+        let settings = watch::Sender::new(ExternalCheckSettings::default());
+        let (published, configured) = watch::channel(None);
+        let following = follow_external_check_settings(settings.subscribe(), ProbeCredentials::default(), published);
+        let is_enabled = || configured.borrow().as_ref().map(|checks| checks.rules.is_enabled);
+        while_running(following, async {
+            eventually("the first settings apply", || is_enabled() == Some(false)).await;
+            settings.send_modify(|settings| settings.rules.is_enabled = true);
+            eventually("the new settings apply", || is_enabled() == Some(true)).await;
+        })
+        .await;
+    }
+}
