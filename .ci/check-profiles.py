@@ -14,12 +14,14 @@ CONFIG = Path(".config/nextest.toml")
 # The scripts that run several profiles, by the first word of those profiles. `.ci/suite` runs all others.
 SCRIPTS = {"gate": "run", "consul": "consul"}
 LIST = ["cargo", "nextest", "list", "--message-format=json"]
+# Every target with tests, as `all_tests` in nextest.sh selects them.
+BUILD = ["--workspace", "--locked", "--lib", "--bins", "--test=*"]
 
 
 def describe_build(directory):
     """Builds the tests, and returns options with which nextest lists them without running Cargo again."""
     binaries = directory / "binaries.json"
-    binaries.write_bytes(subprocess.check_output([*LIST, "--workspace", "--locked", "--list-type=binaries-only"]))
+    binaries.write_bytes(subprocess.check_output([*LIST, *BUILD, "--list-type=binaries-only"]))
     packages = directory / "packages.json"
     packages.write_bytes(subprocess.check_output(["cargo", "metadata", "--format-version=1", "--no-deps"]))
     return [f"--binaries-metadata={binaries}", f"--cargo-metadata={packages}"]
@@ -36,9 +38,21 @@ def list_tests(build, profile, run_ignored):
     return tests
 
 
+def find_misplaced_tests(tests, opt_in):
+    """A test without `#[ignore]` in `suites` would never run, and one with it in `quick` only slows the build."""
+    for binary, name in sorted(tests):
+        if binary == "tribune::quick" and (binary, name) in opt_in:
+            yield f"{name} is opt-in: move it from integration/tests/quick to integration/tests/suites"
+        if binary == "tribune::suites" and (binary, name) not in opt_in:
+            yield f"{name} never runs: mark it with #[ignore], or move it to integration/tests/quick"
+
+
 def find_problems(build):
-    names = [name for _, name in list_tests(build, "default", "all")]
+    tests = list_tests(build, "default", "all")
+    names = [name for _, name in tests]
     unclaimed = list_tests(build, "default", "only")
+    yield from find_misplaced_tests(tests, unclaimed)
+
     for profile, settings in tomllib.loads(CONFIG.read_text())["profile"].items():
         if profile == "default":
             continue

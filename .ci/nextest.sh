@@ -2,6 +2,9 @@
 # shellcheck shell=bash
 . .ci/conda.sh
 
+# Selects every target with tests. `--tests` would leave out `suites`, and makes Cargo ignore `--test suites`.
+all_tests=(--lib --bins --test '*')
+
 # Installs cargo-nextest into the target directory, unless it is already installed.
 install_nextest() {
     local version=0.9.132 prefix
@@ -28,7 +31,8 @@ nextest() {
 
 # opt_in_tests PROFILE [ARGUMENT...]
 #
-# Runs the profile's `#[ignore]` tests on the build of `cargo test --workspace`.
+# Runs the profile's `#[ignore]` tests on the build of `cargo test --workspace`. The arguments must select the targets:
+# `--test suites`, or "${all_tests[@]}" if the profile has tests of other crates too.
 opt_in_tests() {
     nextest "$@" --workspace --run-ignored only
 }

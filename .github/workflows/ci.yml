@@ -34,7 +34,9 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: ./.github/actions/cache-dependencies
-      - run: .ci/quick
+      - run: cargo fmt --all --check
+      - run: cargo test --workspace --locked
+      - run: cargo lint
 
   gate:
     strategy:

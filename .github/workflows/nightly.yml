@@ -1,5 +1,5 @@
 # Runs the checks that are too slow for every change, or whose results change without a commit. These are the
-# suites of .ci/slow except `consul`, which needs binaries that no script installs.
+# suites of .ci/suite except `consul`, which needs binaries that no script installs.
 name: Nightly
 
 on:

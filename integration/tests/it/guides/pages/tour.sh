@@ -1,9 +1,0 @@
-# The fixture for docs/getting-started/tour.md. See ../page.rs.
-
-# The reader has only the binary that Cargo has built, and cannot become root. The systemd unit stays installed, because
-# the tour must not try to use it.
-fixture() {
-    mkdir -p target/debug
-    sudo mv /usr/bin/tribune target/debug/
-    sudo rm /usr/bin/setpriv-root
-}

@@ -1,0 +1,3 @@
+//! Uses of the change history. The suite `gate` follows it across servers.
+
+mod key_restore;

@@ -1,0 +1,17 @@
+//! Migration from Consul and back. `.ci/consul migration` runs it.
+
+mod archives;
+mod auto_encrypt;
+mod data_dir;
+mod datacenters;
+mod events;
+mod faults;
+mod handback;
+mod idle_consul;
+mod in_charge;
+mod links;
+mod live;
+mod peers;
+mod remote_locks;
+mod service_files;
+mod workload;

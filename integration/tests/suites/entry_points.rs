@@ -1,0 +1,4 @@
+//! The long comparisons of entry points. `.ci/suite entry-points` runs them.
+
+mod battery;
+pub(crate) mod matrix;

@@ -1,0 +1,3 @@
+//! Exhaustive corruption of the data files. `.ci/suite faults` runs it.
+
+mod damage;

@@ -1,0 +1,35 @@
+//! The opt-in tests that run for every change and create no network namespace or mount. `.ci/run` runs them.
+
+mod acl_setup;
+mod certificates;
+mod children;
+pub(crate) mod clients;
+pub(crate) mod cluster;
+mod crash;
+pub(crate) mod damage;
+pub(crate) mod dead_instances;
+mod deltas;
+mod diagnosis;
+mod enrollment;
+mod entry_points;
+mod exit_codes;
+mod external_services;
+mod failover;
+pub(crate) mod federation;
+pub(crate) mod healing;
+mod history;
+mod leases;
+mod metrics;
+mod nacos;
+mod orchestration;
+pub(crate) mod outages;
+mod rejoin;
+mod remote_operations;
+pub(crate) mod replicas;
+mod rollout;
+pub(crate) mod scenarios;
+mod security;
+mod service_clients;
+mod slow_suites;
+mod terminal_text;
+mod wan_compression;

@@ -1,0 +1,5 @@
+//! A request gets the same response wherever it enters: at a server, a client agent or another datacenter.
+
+mod matrix;
+mod origin;
+mod tokens;
