@@ -22,3 +22,6 @@ pub(crate) mod known_servers;
 pub(crate) mod security;
 pub(crate) mod server_proof;
 pub(crate) mod verified_servers;
+
+#[cfg(test)]
+pub(crate) mod fixtures;

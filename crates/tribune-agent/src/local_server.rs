@@ -36,3 +36,6 @@ impl LocalServer {
         }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod fixtures;

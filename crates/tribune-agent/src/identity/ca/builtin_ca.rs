@@ -191,3 +191,50 @@ fn own_request(settings: &Settings, domain: &str) -> CertificateRequest {
     }
     request
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::fixtures::{TEST_CERTIFICATE_TTL, TestCredentials, generate_ca};
+    use crate::supervisor::fixtures::{eventually, while_running};
+
+    #[tokio::test(start_paused = true)]
+    async fn each_certificate_is_renewed_halfway_through_its_lifetime() {
+        let server = TestCredentials::generate();
+        while_running(server.builtin.run(), async {
+            for _ in 0..2 {
+                let certificate = server.certificate();
+                sleep(TEST_CERTIFICATE_TTL * 2 / 5).await;
+                assert_eq!(server.certificate(), certificate);
+                eventually("the certificate is renewed", || server.certificate() != certificate).await;
+            }
+        })
+        .await;
+    }
+
+    #[test]
+    fn a_new_key_renews_the_certificate_and_a_retirement_does_not() {
+        let server = TestCredentials::generate();
+        let first = server.certificate();
+        let mut ca = server.next_ca();
+        assert!(server.builtin.adopt(ca.clone()).unwrap());
+        let second = server.certificate();
+        assert_ne!(second, first);
+
+        ca.retire_predecessors();
+        assert!(server.builtin.adopt(ca.clone()).unwrap());
+        assert_eq!(server.certificate(), second);
+        assert_eq!(read_ca_file(server.data_dir.path()).unwrap(), Some(ca));
+    }
+
+    #[test]
+    fn an_earlier_ca_and_that_of_another_datacenter_are_not_adopted() {
+        let server = TestCredentials::generate();
+        let earlier = server.builtin.current();
+        let later = server.next_ca();
+        assert!(server.builtin.adopt(later.clone()).unwrap());
+        assert!(!server.builtin.adopt(earlier).unwrap());
+        assert!(server.builtin.adopt(generate_ca()).is_err());
+        assert_eq!(server.builtin.current(), later);
+    }
+}

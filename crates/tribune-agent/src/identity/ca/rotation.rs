@@ -354,7 +354,13 @@ pub(crate) async fn respond_with_ca(
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::Timestamp;
+    use tribune_core::acl::{HostChange, HostCredential, HostPublicKey, SecretHash, TokenSecret};
+
     use super::*;
+    use crate::identity::fixtures::TestCredentials;
+    use crate::local_server::fixtures::start_local_server;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, dc, eventually, node, while_running};
 
     /// Advances to the next comparison, and returns the milliseconds until then.
     fn next_pause(schedule: &mut CaComparisonSchedule, may_lag: bool) -> u128 {
@@ -374,5 +380,100 @@ mod tests {
         assert!(!schedule.is_due(false, schedule.compared + CHECK_INTERVAL));
         assert_eq!(next_pause(&mut schedule, true), 250);
         assert_eq!(next_pause(&mut schedule, false), COMPARISON_INTERVAL.as_millis());
+    }
+
+    /// A leader whose datacenter has one more enrolled server, node 2, which is neither in gossip nor in Raft.
+    struct RotatingLeader {
+        leader: LoneLeader,
+        rotation: CaRotation,
+        _credentials: TestCredentials,
+        _lan: TestLan,
+    }
+
+    impl RotatingLeader {
+        async fn start() -> Self {
+            let leader = LoneLeader::start().await;
+            for number in [1, 2] {
+                let node = node(number).name;
+                let token = SecretHash::of(&TokenSecret::new(node.as_str()));
+                let credential = HostCredential { key: HostPublicKey(vec![number]), token };
+                let change = HostChange::AddFirstServer { node, datacenter: dc("dc1"), credential, now: Timestamp(1) };
+                leader.write(change.into()).await;
+            }
+            let mut lan = TestLan::default();
+            let server = start_local_server(&leader.replica, &mut lan).await;
+            let credentials = TestCredentials::generate();
+            let rotation =
+                CaRotation { server, builtin: credentials.builtin.clone(), security: credentials.security.clone() };
+            Self { leader, rotation, _credentials: credentials, _lan: lan }
+        }
+
+        fn lead(&self) -> BoxFuture<'_, ()> {
+            self.rotation.lead(&self.leader.term)
+        }
+
+        fn version(&self) -> CaVersion {
+            self.rotation.builtin.current().version
+        }
+
+        async fn expel(&self, number: u8) {
+            self.leader.write(HostChange::Expel { node: node(number).name, keeps_invitation: false }.into()).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_old_root_is_retired_once_the_reachable_hosts_have_renewed() {
+        let server = Box::pin(RotatingLeader::start()).await;
+        let services = futures::future::join(server.lead(), Box::pin(server.rotation.follow_servers()));
+        while_running(services, async {
+            Box::pin(server.rotation.start()).await.unwrap();
+            sleep(DRAIN_TIME / 2).await;
+            assert_eq!(server.version(), CaVersion { oldest_trusted: 0, generation: 1 });
+            sleep(DRAIN_TIME).await;
+            assert_eq!(server.version(), CaVersion { oldest_trusted: 1, generation: 1 });
+        })
+        .await;
+        server.leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_live_host_that_does_not_renew_delays_the_retirement_for_a_limited_time() {
+        // Without `follow_servers`, node 1 never announces its new certificate.
+        let server = Box::pin(RotatingLeader::start()).await;
+        while_running(server.lead(), async {
+            Box::pin(server.rotation.start()).await.unwrap();
+            sleep(RENEWAL_WAIT).await;
+            assert!(server.version().is_rotating());
+            eventually("the old root is retired", || !server.version().is_rotating()).await;
+        })
+        .await;
+        server.leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expulsion_causes_one_rotation_without_the_expelled_server() {
+        let server = Box::pin(RotatingLeader::start()).await;
+        while_running(server.lead(), async {
+            sleep(RETRY_PAUSE * 2).await;
+            assert_eq!(server.version().generation, 0);
+            server.expel(2).await;
+            eventually("a rotation starts", || server.version().generation > 0).await;
+            sleep(RETRY_PAUSE * 2).await;
+            assert_eq!(server.version().generation, 1);
+        })
+        .await;
+        let remaining = server.leader.replica.state().acl().host_named("n1").unwrap().id.clone();
+        assert_eq!(server.rotation.builtin.current().holders.servers, [remaining]);
+        server.leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expelled_leader_generates_no_key() {
+        let server = Box::pin(RotatingLeader::start()).await;
+        server.expel(1).await;
+        let error = Box::pin(server.rotation.start()).await.unwrap_err();
+        assert!(error.to_string().contains("has been expelled"), "{error}");
+        assert_eq!(server.version().generation, 0);
+        server.leader.stop().await;
     }
 }

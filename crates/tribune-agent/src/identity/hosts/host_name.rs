@@ -155,3 +155,67 @@ impl HostName {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_gossip::MemberStatus;
+
+    use super::*;
+    use crate::identity::fixtures::TestCredentials;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, node, status_of, while_running};
+
+    /// Returns the claim of node 2, which is a client agent without an invitation.
+    fn client_name(leader: &LoneLeader, credentials: &TestCredentials) -> HostName {
+        HostName {
+            node: node(2).name,
+            invitation: None,
+            security: credentials.security.clone(),
+            catalog: Arc::new(leader.replica.clone()),
+            replica: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_that_is_not_repeated_keeps_the_agent_in_gossip() {
+        let leader = LoneLeader::start().await;
+        let credentials = TestCredentials::generate();
+        let name = client_name(&leader, &credentials);
+        let mut lan = TestLan::default();
+        let observer = lan.start(1, &[]).await;
+        let pool = lan.join(2, &[]).await;
+        while_running(name.keep_name(&pool), async {
+            for is_refused in [false, true, false, true, false] {
+                name.security.has_lost_name.send_replace(is_refused);
+                sleep(VERDICT_INTERVAL * 5).await;
+                assert_eq!(status_of(&observer, 2), Some(MemberStatus::Alive));
+            }
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_second_refusal_leaves_gossip_and_a_new_enrollment_ends_the_service() {
+        let leader = LoneLeader::start().await;
+        let credentials = TestCredentials::generate();
+        let name = client_name(&leader, &credentials);
+        let mut lan = TestLan::default();
+        let observer = lan.start(1, &[]).await;
+        let pool = lan.join(2, &[]).await;
+        let mut keeping = Box::pin(name.keep_name(&pool));
+        while_running(&mut keeping, async {
+            for _ in 0..2 {
+                name.security.has_lost_name.send_replace(true);
+                sleep(VERDICT_INTERVAL * 2).await;
+            }
+            eventually("the agent leaves", || status_of(&observer, 2) == Some(MemberStatus::Left)).await;
+            sleep(VERDICT_INTERVAL * 30).await;
+        })
+        .await;
+
+        name.security.has_lost_name.send_replace(false);
+        let reason = timeout(VERDICT_INTERVAL * 2, keeping).await.unwrap();
+        assert!(reason.contains("enrolled again"), "{reason}");
+        leader.stop().await;
+    }
+}
