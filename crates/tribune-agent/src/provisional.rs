@@ -1,6 +1,7 @@
 //! Connects provisional catalogs to gossip. A server announces its own in a tag, and every agent syncs with those that
 //! are announced.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,12 +95,8 @@ impl ProvisionalCatalogs {
         let mut changes = self.lan_pool.changes();
         loop {
             changes.borrow_and_update();
-            let members = self.lan_pool.members();
-            let alive = members.servers().iter().filter(|member| member.status == MemberStatus::Alive);
-            let target = |member| Some((membership::provisional_status(member)?.id, self.target(member, &transport)?));
-            let targets: ProvisionalTargets = alive.filter_map(target).take(TARGETS_MAX).collect();
+            let targets: ProvisionalTargets = choose_targets(&self.lan_pool, |member| self.target(member, &transport));
             self.local_agent.set_provisional_targets(targets);
-            drop(members);
             sleep(CHECK_INTERVAL).await;
             // Either way the next scan is due.
             let _ = tokio::time::timeout(SCAN_INTERVAL, changes.changed()).await;
@@ -119,9 +116,33 @@ impl ProvisionalCatalogs {
             }
             RunningRole::Client(uplink) => uplink.servers().into_iter().find(|it| it.name == member.name)?.endpoint,
         };
-        let is_its_address = membership::rpc_address(member) == Some(server.address);
-        is_its_address.then(|| Arc::new(RemoteProvisionalCatalog { transport: transport.clone(), server }) as _)
+        remote_target(member, server, transport)
     }
+}
+
+/// Returns the catalogs that live servers announce and that `target` accepts, by their IDs.
+fn choose_targets<T>(pool: &GossipPool, target: impl Fn(&GossipMember) -> Option<T>) -> BTreeMap<u64, T> {
+    let members = pool.members();
+    let mut targets = Vec::new();
+    for member in members.servers().iter().filter(|member| member.status == MemberStatus::Alive) {
+        if targets.len() < TARGETS_MAX
+            && let Some(status) = membership::provisional_status(member)
+            && let Some(target) = target(member)
+        {
+            targets.push((status.id, target));
+        }
+    }
+    targets.into_iter().collect()
+}
+
+/// Returns the catalog at `server`, unless the member that announces it has another address.
+fn remote_target(
+    member: &GossipMember,
+    server: NodeEndpoint,
+    transport: &Arc<dyn NodeTransport>,
+) -> Option<Arc<dyn SyncTarget>> {
+    let is_its_address = membership::rpc_address(member) == Some(server.address);
+    is_its_address.then(|| Arc::new(RemoteProvisionalCatalog { transport: transport.clone(), server }) as _)
 }
 
 /// Sets the gauges of a server's provisional catalog.
@@ -162,6 +183,7 @@ fn is_announcement_due(status: Option<ProvisionalStatus>, announced: Option<Prov
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::supervisor::fixtures::{SERVER_TAGS, TestLan, dc, eventually, member, server_info, status_of};
 
     #[test]
     fn another_catalog_is_announced_at_once_and_another_count_after_an_interval() {
@@ -177,5 +199,48 @@ mod tests {
             let due = [Duration::ZERO, COUNT_INTERVAL].map(|age| is_announcement_due(current, announced, age));
             assert_eq!(due, expected, "{current:?} after {announced:?}");
         }
+    }
+
+    /// Adds a member that announces a catalog with its own number as the ID.
+    async fn join_with_catalog(lan: &mut TestLan, number: u8, role_tags: &[(&str, &str)]) {
+        let status = ProvisionalStatus { id: number.into(), since: 1, differing_nodes: 0 }.to_string();
+        let mut tags = role_tags.to_vec();
+        tags.push((ProvisionalStatus::TAG, status.as_str()));
+        lan.join(number, &tags).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_live_and_accepted_servers_with_a_catalog_are_targets() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        for number in 2..=4 {
+            join_with_catalog(&mut lan, number, SERVER_TAGS).await;
+        }
+        join_with_catalog(&mut lan, 5, &[]).await;
+        lan.crash(3);
+        eventually("gossip detects the failure", || status_of(&pool, 3) == Some(MemberStatus::Failed)).await;
+        let targets = choose_targets(&pool, |member| (member.name != "n4").then(|| member.name.clone()));
+        assert_eq!(targets, BTreeMap::from([(2, "n2".to_owned())]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_number_of_targets_is_limited_and_rejected_servers_do_not_count() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        for number in (2..=u8::MAX).take(TARGETS_MAX + 2) {
+            join_with_catalog(&mut lan, number, SERVER_TAGS).await;
+        }
+        assert_eq!(choose_targets(&pool, |member| (member.name != "n10").then_some(())).len(), TARGETS_MAX);
+    }
+
+    #[tokio::test]
+    async fn a_member_with_another_address_than_the_known_server_is_no_target() {
+        let transport: Arc<dyn NodeTransport> = Arc::new(NodeClient::plain());
+        let announcer = member(2, MemberStatus::Alive, SERVER_TAGS);
+        let is_target_at = |number: u8| {
+            let server = NodeEndpoint { address: server_info(number).address, datacenter: dc("dc1") };
+            remote_target(&announcer, server, &transport).is_some()
+        };
+        assert_eq!([2, 3].map(is_target_at), [true, false]);
     }
 }

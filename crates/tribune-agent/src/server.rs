@@ -3,6 +3,7 @@
 mod bootstrap;
 pub(crate) mod disk_usage;
 pub(crate) mod external_checks;
+pub(crate) mod log_tags;
 mod lone_bootstrap;
 mod raft_transport;
 pub(crate) mod rpc_server;
@@ -20,10 +21,10 @@ use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_federation::SiblingServers;
-use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
+use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint, ProxyPolicy};
-use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
+use tribune_raft::{ClusterAdminError, Replica, ReplicaStorage, ServerInfo};
 use tribune_rpc_server::ServiceClientObserver;
 
 use crate::backup::restored_state::apply_restored_state;
@@ -47,15 +48,13 @@ use crate::supervisor::GracefulService;
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use external_checks::ConfiguredExternalChecks;
+use log_tags::announce_cluster_id;
 use lone_bootstrap::LoneBootstrap;
 use raft_transport::HttpRaftTransport;
 use rpc_server::RpcServer;
 
 /// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.
 pub(crate) const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
-
-/// Interval between checks for a restore.
-const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a server that leaves waits to be removed from the Raft configuration.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -171,51 +170,9 @@ impl ServerAgent {
         };
         if server.replica.cluster_id().is_some() {
             // A server that has just bootstrapped its cluster advertises the ID before joining other nodes.
-            server.announce_cluster_id().await;
+            announce_cluster_id(&server.local).await;
         }
         Ok(server)
-    }
-
-    /// Maintains the gossip tags that describe this server's log. Never returns.
-    pub(crate) async fn announce_tags(self) {
-        self.announce_cluster_id().await;
-        tokio::join!(self.announce_log_recovery(), self.announce_restores());
-    }
-
-    /// Puts the id of this server's cluster into its tags, as soon as it belongs to one.
-    async fn announce_cluster_id(&self) {
-        let cluster = self.replica.wait_joined().await.to_owned();
-        self.local.announce_tag(CLUSTER_TAG, Some(cluster)).await;
-    }
-
-    /// Maintains the tag that makes agents sync after a restore. Never returns.
-    async fn announce_restores(&self) {
-        let mut announced = 0;
-        loop {
-            let restored = self.replica.state().restored().at.0;
-            if restored != announced {
-                self.local.announce_tag(membership::RESTORED_TAG, Some(restored.to_string())).await;
-                announced = restored;
-            }
-            tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Maintains the tag that shows whether this server is recovering its log, for `tribune status`.
-    async fn announce_log_recovery(&self) {
-        let mut stages = self.replica.watch_log_recovery();
-        loop {
-            let stage = *stages.borrow_and_update();
-            let awaited = match stage {
-                LogRecoveryStage::Complete => None,
-                LogRecoveryStage::AwaitingLog => Some(membership::AWAITS_LOG.to_owned()),
-                LogRecoveryStage::AwaitingVoters => Some(membership::AWAITS_VOTERS.to_owned()),
-            };
-            self.local.announce_tag(membership::RECOVERY_TAG, awaited).await;
-            if stages.changed().await.is_err() {
-                return;
-            }
-        }
     }
 
     /// Returns the service that serves RPCs from other nodes.

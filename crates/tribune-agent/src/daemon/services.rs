@@ -48,6 +48,7 @@ use crate::role::{RunningRole, server_resolver};
 use crate::server::ServerAgent;
 use crate::server::external_checks::follow_external_check_settings;
 use crate::server::external_checks::rounds::ExternalChecks;
+use crate::server::log_tags::announce_log_tags;
 use crate::setup::is_setup_pending;
 use crate::setup_completion::SetupCompletion;
 use crate::supervisor::ServiceRuntime::{Consensus, Requests};
@@ -92,7 +93,7 @@ impl ServiceList<'_> {
         if let Some(bootstrap) = server.bootstrap(&self.settings.cluster) {
             list.service("bootstrap", Consensus, Leading).finite(bootstrap);
         }
-        list.service("server tags", Consensus, Leading).endless(server.clone().announce_tags());
+        list.service("server tags", Consensus, Leading).endless(announce_log_tags(server.local.clone()));
         let local = server.local.clone();
         let updating = async move { local.addresses.update_membership(&local.replica, &local.own_info).await };
         list.service("server addresses", Consensus, Leading).endless(updating);

@@ -67,10 +67,8 @@ impl Federation {
 
     /// Returns the change that tells the invited datacenters of a new `ca_file`, if this is the primary.
     fn shared_ca_update(&self, state: &State) -> Option<AclChange> {
-        let own = state.acl().admission(&self.own_datacenter).filter(|own| own.has_shared_ca)?;
-        let primary = state.federation().primary(&WanTopology::acl_primary(&self.links)?).clone();
-        let admission = DatacenterAdmission { authorities: self.tls.authority_certificates(), ..own.clone() };
-        (primary == self.own_datacenter && admission != *own).then_some(AclChange::Admit { primary, admission })
+        let configured_primary = WanTopology::acl_primary(&self.links)?;
+        readmission(state, &self.own_datacenter, &configured_primary, self.tls.authority_certificates())
     }
 
     fn apply_authorities(&self, acl: &AclTable, known: &AuthoritiesByName) -> AuthoritiesByName {
@@ -90,6 +88,19 @@ impl Federation {
     }
 }
 
+/// Returns the change that records `authorities` for `own`, if that is the primary and has shared other ones.
+fn readmission(
+    state: &State,
+    own: &DatacenterName,
+    configured_primary: &DatacenterName,
+    authorities: Vec<Vec<u8>>,
+) -> Option<AclChange> {
+    let recorded = state.acl().admission(own).filter(|recorded| recorded.has_shared_ca)?;
+    let primary = state.federation().primary(configured_primary).clone();
+    let admission = DatacenterAdmission { authorities, ..recorded.clone() };
+    (primary == *own && admission != *recorded).then_some(AclChange::Admit { primary, admission })
+}
+
 /// Returns the CAs of other datacenters that `own` takes from the log.
 fn recorded_authorities(acl: &AclTable, own: &DatacenterName) -> AuthoritiesByName {
     // A datacenter that shares the external CA has it in `ca_file`, where an operator may just have replaced it.
@@ -103,6 +114,7 @@ fn recorded_authorities(acl: &AclTable, own: &DatacenterName) -> AuthoritiesByNa
 mod tests {
     use tribune_core::Index;
     use tribune_core::acl::AclObject;
+    use tribune_core::federation::{FederationChange, Promotion};
 
     use super::*;
     use crate::supervisor::fixtures::dc;
@@ -123,5 +135,31 @@ mod tests {
         let trusted_by = |own: &str| Vec::from_iter(recorded_authorities(state.acl(), &dc(own)).into_keys());
         assert_eq!(trusted_by("dc1"), [dc("dc3")]);
         assert_eq!(trusted_by("dc3"), [dc("dc1"), dc("dc2")]);
+    }
+
+    #[test]
+    fn only_the_current_primary_records_a_change_of_its_shared_ca() {
+        let shared = |name: &str, root: u8| DatacenterAdmission {
+            has_shared_ca: true,
+            ..DatacenterAdmission::with_authorities(dc(name), vec![vec![root]])
+        };
+        let admissions =
+            [shared("dc1", 1), shared("dc2", 1), DatacenterAdmission::with_authorities(dc("dc3"), vec![vec![1]])];
+        let copy = AclChange::Copy { put: Vec::from(admissions.map(AclObject::Admission)), removed: Vec::new() };
+        let mut state = State::default();
+        state.apply(Index(1), &Command::Acl(Box::new(copy)));
+        let update = |state: &State, own: &str, primary: &str, root: u8| {
+            readmission(state, &dc(own), &dc(primary), vec![vec![root]])
+        };
+        let admit = |name: &str| Some(AclChange::Admit { primary: dc(name), admission: shared(name, 2) });
+
+        assert_eq!(update(&state, "dc1", "dc1", 2), admit("dc1"));
+        assert_eq!(update(&state, "dc1", "dc1", 1), None, "the CA is unchanged");
+        assert_eq!(update(&state, "dc2", "dc1", 2), None, "it is a secondary");
+        assert_eq!(update(&state, "dc3", "dc3", 2), None, "its CA is not shared");
+
+        state.apply(Index(2), &FederationChange::Promote(Promotion { generation: 1, datacenter: dc("dc2") }).into());
+        assert_eq!(update(&state, "dc1", "dc1", 2), None);
+        assert_eq!(update(&state, "dc2", "dc1", 2), admit("dc2"));
     }
 }

@@ -52,12 +52,7 @@ impl ReverseTunnels {
                 stays && !task.is_finished()
             });
             for endpoint in self.links.tunnel_targets() {
-                let is_missing = tunnels.len() < TUNNELS_MAX && !tunnels.contains_key(&endpoint);
-                let siblings = tunnels.keys().filter(|other| other.datacenter == endpoint.datacenter).count();
-                if is_missing
-                    && siblings < DATACENTER_TUNNELS_MAX
-                    && self.status_of(&endpoint) == Some(WanServerStatus::Alive)
-                {
+                if may_open(&tunnels, &endpoint) && self.status_of(&endpoint) == Some(WanServerStatus::Alive) {
                     tunnels.insert(endpoint.clone(), tasks.spawn(self.clone().serve_tunnel(endpoint)));
                 }
             }
@@ -121,5 +116,41 @@ impl ReverseTunnels {
         if let (Err(error), ()) = tokio::join!(serving, announcing) {
             debug!(%endpoint, %error, "a reverse tunnel to another datacenter ended");
         }
+    }
+}
+
+/// Returns whether `endpoint` has no tunnel yet, and the limits allow one more.
+fn may_open<T>(tunnels: &HashMap<NodeEndpoint, T>, endpoint: &NodeEndpoint) -> bool {
+    let siblings = tunnels.keys().filter(|other| other.datacenter == endpoint.datacenter).count();
+    !tunnels.contains_key(endpoint) && tunnels.len() < TUNNELS_MAX && siblings < DATACENTER_TUNNELS_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::dc;
+
+    /// Returns how many tunnels are open after each server of each datacenter has needed one twice.
+    fn count_opened(datacenters: usize, servers: u16) -> usize {
+        let mut tunnels = HashMap::new();
+        let mut opened = 0;
+        for number in 0..datacenters {
+            let datacenter = dc(&format!("dc{number}"));
+            for port in (1..=servers).chain(1..=servers) {
+                let endpoint = NodeEndpoint { address: ([127, 0, 0, 1], port).into(), datacenter: datacenter.clone() };
+                if may_open(&tunnels, &endpoint) {
+                    tunnels.insert(endpoint, ());
+                    opened += 1;
+                }
+            }
+        }
+        opened
+    }
+
+    #[test]
+    fn each_server_gets_one_tunnel_within_the_limits() {
+        assert_eq!(count_opened(2, 3), 6);
+        assert_eq!(count_opened(2, 100), 2 * DATACENTER_TUNNELS_MAX);
+        assert_eq!(count_opened(TUNNELS_MAX + 1, 1), TUNNELS_MAX);
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 use tribune_core::membership::{Liveness, Member, UnknownNodes};
 use tribune_core::state::View;
-use tribune_core::{FoldedName, LogThrottle, Topic};
+use tribune_core::{FoldedName, LogThrottle, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_raft::{Replica, ServerInfo};
 
@@ -96,12 +96,7 @@ pub(crate) async fn share_registered_addresses(replica: &Replica, pool: &GossipP
     loop {
         changes.borrow_and_update();
         let state = replica.state();
-        let registered = |member: &GossipMember| {
-            let name = FoldedName::new(&member.name);
-            let address: IpAddr = state.registered_address(&name)?.parse().ok()?;
-            Some((name, address))
-        };
-        let addresses = pool.members().iter().filter_map(registered).collect();
+        let addresses = registered_addresses(&state, pool);
         let seen = state.index();
         drop(state);
         pool.set_registered_addresses(addresses).await;
@@ -110,5 +105,38 @@ pub(crate) async fn share_registered_addresses(replica: &Replica, pool: &GossipP
             _ = replica.changed(&Topic::Nodes, seen, Instant::now() + ROUND_INTERVAL) => {}
             changed = changes.changed() => if changed.is_err() { return std::future::pending().await },
         }
+    }
+}
+
+/// Returns the IP addresses that the catalog has for the members of `pool`.
+fn registered_addresses(state: &State, pool: &GossipPool) -> BTreeMap<FoldedName, IpAddr> {
+    let registered = |member: &GossipMember| {
+        let name = FoldedName::new(&member.name);
+        let address: IpAddr = state.registered_address(&name)?.parse().ok()?;
+        Some((name, address))
+    };
+    pool.members().iter().filter_map(registered).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::{Index, Node, Registration};
+
+    use super::*;
+    use crate::supervisor::fixtures::{TestLan, node};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_members_with_an_ip_address_in_the_catalog_are_shared() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, &[]).await;
+        lan.join(2, &[]).await;
+        lan.join(3, &[]).await;
+        let mut state = State::default();
+        for (number, address) in [(2, "127.0.0.22"), (3, "db.example"), (4, "127.0.0.4")] {
+            let registration = Registration::new(Node { address: address.into(), ..node(number) });
+            state.apply(Index(number.into()), &registration.into());
+        }
+        let expected = BTreeMap::from([(FoldedName::new("n2"), IpAddr::from([127, 0, 0, 22]))]);
+        assert_eq!(registered_addresses(&state, &pool), expected);
     }
 }

@@ -203,3 +203,106 @@ async fn propose_all(term: &LeaderTerm, commands: Vec<Command>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{SocketAddr, TcpListener};
+
+    use parking_lot::Mutex;
+    use tribune_core::check::{EXTERNAL_NODE_KEY, ExternalCheckRules, UncheckedReason};
+    use tribune_core::{Authority, Check, CheckDefinition, CheckId, HealthStatus, Node, Registration};
+    use tribune_local::ProbeCredentials;
+
+    use super::*;
+    use crate::local_server::fixtures::start_local_server;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, node, while_running};
+
+    const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+    fn configured_checks(is_enabled: bool) -> Option<Arc<ConfiguredExternalChecks>> {
+        let rules = ExternalCheckRules {
+            is_enabled,
+            failures_before_critical: 1,
+            success_before_passing: 1,
+            discard_output: false,
+        };
+        Some(Arc::new(ConfiguredExternalChecks {
+            rules,
+            prober: ExternalProber::new(vec!["127.0.0.1/32".parse().unwrap()], ProbeCredentials::default()),
+            monitor: Mutex::new(ExternalMonitor::new(rules)),
+        }))
+    }
+
+    fn duty_of(
+        server: LocalServer,
+        configured: watch::Receiver<Option<Arc<ConfiguredExternalChecks>>>,
+    ) -> ExternalChecks {
+        let summary = watch::Sender::new(ExternalSummary::default());
+        ExternalChecks { server, configured, client: NodeClient::plain(), takeover: TakeoverStatus::default(), summary }
+    }
+
+    /// Returns the registration of node 2, without an agent, and with a critical check of `target`.
+    fn registration(target: SocketAddr) -> Command {
+        let meta = [(EXTERNAL_NODE_KEY.into(), "true".into())].into_iter().collect();
+        let definition = CheckDefinition {
+            tcp: target.to_string().into(),
+            interval: Some(PROBE_INTERVAL),
+            ..CheckDefinition::default()
+        };
+        let check = Check::new(CheckId::new("port").unwrap(), "port", HealthStatus::Critical);
+        let checks = vec![Check { definition: Some(Arc::new(definition)), ..check }];
+        Registration { checks, ..Registration::new(Node { meta, ..node(2) }) }.into()
+    }
+
+    fn is_passing(leader: &LoneLeader) -> bool {
+        let state = leader.replica.state();
+        state.view(&Authority::Unrestricted).checks().any(|stored| stored.check.value.status == HealthStatus::Passing)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_check_is_only_reported_until_a_reload_enables_the_probes() {
+        let target = TcpListener::bind("127.0.0.1:0").unwrap();
+        let leader = LoneLeader::start().await;
+        leader.write(registration(target.local_addr().unwrap())).await;
+        let mut lan = TestLan::default();
+        let configured = watch::Sender::new(None);
+        let duty = duty_of(start_local_server(&leader.replica, &mut lan).await, configured.subscribe());
+        while_running(duty.lead(&leader.term), async {
+            sleep(PROBE_INTERVAL).await;
+            assert_eq!(*duty.summary.borrow(), ExternalSummary::default());
+
+            configured.send_replace(configured_checks(false));
+            sleep(PROBE_INTERVAL * 2).await;
+            assert!(duty.summary.borrow().unchecked.contains_key(&UncheckedReason::Disabled));
+            assert!(!is_passing(&leader));
+
+            configured.send_replace(configured_checks(true));
+            eventually("the result of a probe is written", || is_passing(&leader)).await;
+            assert_eq!(*duty.summary.borrow(), ExternalSummary { running: 1, ..ExternalSummary::default() });
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_registration_keeps_the_result_and_stepping_down_clears_the_monitor() {
+        let target = TcpListener::bind("127.0.0.1:0").unwrap();
+        let command = registration(target.local_addr().unwrap());
+        let leader = LoneLeader::start().await;
+        leader.write(command.clone()).await;
+        let mut lan = TestLan::default();
+        let checks = configured_checks(true).unwrap();
+        let configured = watch::Sender::new(Some(checks.clone()));
+        let duty = duty_of(start_local_server(&leader.replica, &mut lan).await, configured.subscribe());
+        while_running(duty.lead(&leader.term), eventually("the check passes", || is_passing(&leader))).await;
+
+        let edited = duty.keep_check_results(&leader.replica.state(), &command).unwrap();
+        leader.write(edited).await;
+        assert!(is_passing(&leader));
+
+        duty.step_down().await;
+        assert_eq!(*duty.summary.borrow(), ExternalSummary::default());
+        assert_eq!(checks.monitor.lock().summary(), ExternalSummary::default());
+        leader.stop().await;
+    }
+}
