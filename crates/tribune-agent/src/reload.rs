@@ -19,6 +19,7 @@ use crate::config::ConfigSources;
 use crate::config::settings::Settings;
 use crate::identity::security::NodeSecurity;
 use crate::live_settings::{LiveSettings, ReloadRequests, ReloadResult, STOPPING};
+use crate::local_server::LocalServer;
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::role::RunningRole;
@@ -42,21 +43,9 @@ pub(crate) struct ConfigReloader {
 }
 
 impl ConfigReloader {
-    /// Serves one request after another. A caller that gives up does not leave a reload half applied.
-    pub(crate) async fn run(self, mut requests: ReloadRequests) {
-        while let Some(reply) = requests.pending.recv().await {
-            let result = self.apply_sources().await;
-
-            // The agent keeps running, so nothing else would show that it cannot start again.
-            requests.has_failed.send_replace(result.is_err());
-            if let Some(server) = self.role.server() {
-                server.local.announce_tag(RELOAD_FAILED_TAG, result.is_err().then(|| "1".to_owned())).await;
-                let zone = self.settings.load().identity.zone().map(str::to_owned);
-                server.local.announce_tag(ZONE_TAG, zone).await;
-            }
-            // The caller may be gone.
-            let _ = reply.send(result);
-        }
+    pub(crate) async fn run(self, requests: ReloadRequests) {
+        let server = self.role.server().map(|server| &server.local);
+        serve_reloads(requests, server, &self.settings, || Box::pin(self.apply_sources())).await;
     }
 
     async fn apply_sources(&self) -> ReloadResult {
@@ -109,13 +98,7 @@ impl ConfigReloader {
         self.role.apply_max_stale(&new.dns);
         self.log.set_level(new.logging.level);
         self.watches.replace(new.watches.clone());
-        if old.http != new.http
-            || old.api != new.api
-            || old.entry != new.entry
-            || old.dns.zone.alt_domain != new.dns.zone.alt_domain
-            || old.rates != new.rates
-            || old.ui_session_ttl != new.ui_session_ttl
-        {
+        if changes_routers(&old, &new) {
             self.routers.install(&new);
         }
 
@@ -142,5 +125,115 @@ impl ConfigReloader {
         {
             warn!(%error, "failed to advertise the new certificate's expiry");
         }
+    }
+}
+
+/// Serves one request after another. A caller that gives up does not leave a reload half applied.
+async fn serve_reloads<F: Future<Output = ReloadResult>>(
+    mut requests: ReloadRequests,
+    server: Option<&LocalServer>,
+    settings: &LiveSettings,
+    reload: impl Fn() -> F,
+) {
+    while let Some(reply) = requests.pending.recv().await {
+        let result = reload().await;
+
+        // The agent keeps running, so nothing else would show that it cannot start again.
+        requests.has_failed.send_replace(result.is_err());
+        if let Some(server) = server {
+            server.announce_tag(RELOAD_FAILED_TAG, result.is_err().then(|| "1".to_owned())).await;
+            let zone = settings.load().identity.zone().map(str::to_owned);
+            server.announce_tag(ZONE_TAG, zone).await;
+        }
+        // The caller may be gone.
+        let _ = reply.send(result);
+    }
+}
+
+/// Returns whether the settings differ in anything that the API's routers are built from.
+fn changes_routers(old: &Settings, new: &Settings) -> bool {
+    old.http != new.http
+        || old.api != new.api
+        || old.entry != new.entry
+        || old.dns.zone.alt_domain != new.dns.zone.alt_domain
+        || old.rates != new.rates
+        || old.ui_session_ttl != new.ui_session_ttl
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::ready;
+    use std::time::Duration;
+
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::config::ConfigSource;
+    use crate::live_settings::ReloadHandle;
+    use crate::local_server::fixtures::start_local_server;
+    use crate::supervisor::fixtures::{LoneLeader, TestLan, eventually, tag_of, while_running};
+
+    fn settings_of(text: &str) -> Settings {
+        let files = vec![ConfigSource::Fragment(text.to_owned())];
+        Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() }).unwrap().0
+    }
+
+    #[test]
+    fn routers_are_rebuilt_only_for_their_own_settings() {
+        let old = settings_of("");
+        for (text, expected) in [
+            ("", false),
+            ("log_level = \"ERR\"", false),
+            ("http_config { block_endpoints = [\"/v1/kv\"] }", true),
+            ("alt_domain = \"example\"", true),
+        ] {
+            assert_eq!(changes_routers(&old, &settings_of(text)), expected, "{text}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_announces_a_failure_until_a_reload_succeeds() {
+        let leader = LoneLeader::start().await;
+        let mut lan = TestLan::default();
+        let server = start_local_server(&leader.replica, &mut lan).await;
+        let settings = LiveSettings::new(settings_of(""));
+        let (handle, requests) = ReloadHandle::new();
+        let is_valid = Cell::new(false);
+        let reload = || ready(if is_valid.get() { Ok(BTreeMap::new()) } else { Err(anyhow!("invalid")) });
+        let tag = |name: &str| tag_of(&server.pool, 1, name);
+        while_running(serve_reloads(requests, Some(&server), &settings, reload), async {
+            assert!(handle.reload().await.is_err());
+            assert!(handle.has_failed());
+            eventually("the failure is announced", || tag(RELOAD_FAILED_TAG).is_some()).await;
+
+            is_valid.set(true);
+            settings.store(Arc::new(settings_of("locality { region = \"west\" zone = \"west-a\" }")));
+            handle.reload().await.unwrap();
+            assert!(!handle.has_failed());
+            eventually("the new zone is announced", || tag(ZONE_TAG).as_deref() == Some("west-a")).await;
+            assert_eq!(tag(RELOAD_FAILED_TAG), None);
+        })
+        .await;
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reload_is_completed_after_its_caller_has_given_up() {
+        const RELOAD_TIME: Duration = Duration::from_secs(2);
+        let settings = LiveSettings::new(settings_of(""));
+        let (handle, requests) = ReloadHandle::new();
+        let completed = Cell::new(0);
+        let reload = || async {
+            sleep(RELOAD_TIME).await;
+            completed.set(completed.get() + 1);
+            ReloadResult::Ok(BTreeMap::new())
+        };
+        while_running(serve_reloads(requests, None, &settings, reload), async {
+            assert!(timeout(RELOAD_TIME / 2, handle.reload()).await.is_err());
+            handle.reload().await.unwrap();
+            assert_eq!(completed.get(), 2);
+        })
+        .await;
     }
 }

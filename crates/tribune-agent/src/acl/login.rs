@@ -92,3 +92,73 @@ impl AgentLogin {
         files.ca_file.iter().cloned().chain(in_dir).map(read).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::future::ready;
+    use std::path::Path;
+
+    use bytes::Bytes;
+    use parking_lot::Mutex;
+    use serde_json::{Value, json};
+    use tribune_net::TlsFiles;
+
+    use super::*;
+    use crate::config::settings::{AgentTokenPurpose, AgentTokenSet};
+    use crate::supervisor::fixtures::{eventually, node, while_running};
+
+    /// Returns a login with the files `bearer` and `ca.pem` in `dir`, and the requests that its API has granted.
+    fn login_in(dir: &Path) -> (AgentLogin, Arc<Mutex<Vec<Value>>>) {
+        let requests = Arc::new(Mutex::new(Vec::<Value>::new()));
+        let granted = requests.clone();
+        let own_api = InProcessAgent::new(move |request: http::Request<Bytes>| {
+            if request.uri().path() == "/v1/acl/login" {
+                granted.lock().push(serde_json::from_slice(request.body()).unwrap());
+            }
+            ready(http::Response::new(Bytes::from_static(br#"{"SecretID": "granted"}"#)))
+        });
+        let files = Some(TlsFiles { ca_file: Some(dir.join("ca.pem")), ..TlsFiles::default() });
+        let login = AgentLogin {
+            login: LoginSettings { method: "pods".to_owned(), bearer_token_file: dir.join("bearer"), address: None },
+            node: node(1).name,
+            server_name: "server.dc1.consul".to_owned(),
+            tls: watch::Sender::new(TlsSettings { files, ..TlsSettings::default() }).subscribe(),
+            own_api,
+            tokens: Arc::new(AgentTokenStore::open(AgentTokenSet::default(), None).unwrap()),
+        };
+        (login, requests)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_agent_logs_in_once_as_soon_as_its_credential_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let (login, requests) = login_in(dir.path());
+        let tokens = login.tokens.clone();
+        let token = || tokens.load().get(AgentTokenPurpose::Agent).map(|secret| secret.expose_secret().to_owned());
+        while_running(login.run(), async {
+            sleep(CA_CHECK_INTERVAL).await;
+            assert_eq!(token(), None);
+            fs::write(dir.path().join("bearer"), "jwt\n").unwrap();
+            eventually("the agent has a token", || token().as_deref() == Some("granted")).await;
+
+            // A login through the own API does not depend on the CA.
+            fs::write(dir.path().join("ca.pem"), "another CA").unwrap();
+            sleep(CA_CHECK_INTERVAL * 3).await;
+        })
+        .await;
+        assert_eq!(*requests.lock(), [json!({"AuthMethod": "pods", "BearerToken": "jwt", "Meta": {"node": "n1"}})]);
+    }
+
+    #[test]
+    fn a_login_at_an_address_sees_each_change_of_the_ca_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut login, _) = login_in(dir.path());
+        login.login.address = Some("https://127.0.0.1:8501".parse().unwrap());
+        assert_eq!(login.login_authorities(), [Vec::<u8>::new()], "a missing file must not select the system's CAs");
+        for content in ["first", "second"] {
+            fs::write(dir.path().join("ca.pem"), content).unwrap();
+            assert_eq!(login.login_authorities(), [content.as_bytes().to_vec()]);
+        }
+    }
+}

@@ -89,6 +89,84 @@ impl ForeignServerSearch {
         let offered: Result<OfferedAuthorities, _> =
             client.call(&to, NodeCall::Authorities.path(), &(), Instant::now() + RESPONSE_TIMEOUT).await;
         let Ok(OfferedAuthorities { certificates: roots, .. }) = offered else { return false };
-        !roots.is_empty() && !roots.iter().any(|root| own.contains(root))
+        are_unrelated(&roots, &own)
+    }
+}
+
+/// Returns whether a server has offered roots, and none of them is one of `own`.
+fn are_unrelated(offered: &[Vec<u8>], own: &[Vec<u8>]) -> bool {
+    !offered.is_empty() && !offered.iter().any(|root| own.contains(root))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::fixtures::TestCredentials;
+    use crate::supervisor::fixtures::{
+        LoneLeader, SERVER_TAGS, TestLan, dc, eventually, server_info, status_of, while_running,
+    };
+
+    fn search_in(pool: &GossipPool, replica: Option<Replica>, credentials: &TestCredentials) -> ForeignServerSearch {
+        ForeignServerSearch {
+            datacenter: dc("dc1"),
+            lan_pool: pool.clone(),
+            replica,
+            security: credentials.security.clone(),
+            found: watch::Sender::new(BTreeMap::new()),
+        }
+    }
+
+    #[test]
+    fn a_ca_is_foreign_only_if_it_shares_no_generation() {
+        let own = [vec![2], vec![1]];
+        assert!(are_unrelated(&[vec![8], vec![9]], &own));
+        assert!(!are_unrelated(&[vec![3], vec![2]], &own));
+        assert!(!are_unrelated(&[vec![1]], &own));
+        assert!(!are_unrelated(&[], &own));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn live_servers_and_failed_clients_are_no_candidates() {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        lan.join(2, SERVER_TAGS).await;
+        lan.join(3, &[("port", "8300")]).await;
+        for number in [2, 3] {
+            lan.crash(number);
+            eventually("gossip detects the failure", || status_of(&pool, number) == Some(MemberStatus::Failed)).await;
+        }
+        let failed = search_in(&pool, None, &TestCredentials::generate()).failed_servers();
+        assert_eq!(failed, BTreeMap::from([("n2".to_owned(), server_info(2).address)]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_raft_server_that_gossip_lacks_is_a_candidate() {
+        let leader = LoneLeader::start().await;
+        let mut lan = TestLan::default();
+        let pool = lan.start(2, SERVER_TAGS).await;
+        let failed = search_in(&pool, Some(leader.replica.clone()), &TestCredentials::generate()).failed_servers();
+        assert_eq!(failed, BTreeMap::from([("n1".to_owned(), server_info(1).address)]));
+        leader.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finding_ends_with_the_next_round_which_comes_later_on_a_client() {
+        let leader = LoneLeader::start().await;
+        let credentials = TestCredentials::generate();
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        for (replica, pause) in [(Some(leader.replica.clone()), SERVER_PAUSE), (None, CLIENT_PAUSE)] {
+            let search = search_in(&pool, replica, &credentials);
+            search.found.send_replace(BTreeMap::from([("n2".to_owned(), "127.0.0.2".to_owned())]));
+            let found = search.found.subscribe();
+            while_running(search.run(), async {
+                sleep(pause * 3 / 4).await;
+                assert_eq!(found.borrow().len(), 1);
+                sleep(pause / 2).await;
+                assert!(found.borrow().is_empty());
+            })
+            .await;
+        }
+        leader.stop().await;
     }
 }

@@ -35,28 +35,17 @@ pub(crate) struct GaugeReader {
 impl GaugeReader {
     /// Never returns.
     pub(crate) async fn run(self) {
-        let mut sender = MetricsSender::default();
-        let mut ticks = interval_at(Instant::now() + INTERVAL, INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            self.record_gauges();
-            // Tasks are the closest equivalent of goroutines.
-            let tasks: usize = self.runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
-            metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
-            let metrics = telemetry::metrics();
-            metrics.close_interval(SystemTime::now());
-            // The receiver could not tell these metrics from those of the real datacenter.
-            if self.security.is_rehearsal() {
-                continue;
-            }
-            let settings = self.settings.borrow().clone();
-            sender.send_interval(metrics, &settings).await;
-        }
+        // A sink could not tell the metrics of a rehearsal copy from those of the real datacenter.
+        let export = if self.security.is_rehearsal() { None } else { Some(self.settings.clone()) };
+        close_intervals(export, move || self.record_gauges()).await;
     }
 
     /// Updates the gauges, which are read from the state rather than counted.
     fn record_gauges(&self) {
+        // Tasks are the closest equivalent of goroutines.
+        let tasks: usize = self.runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
+        metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
+
         let members = self.lan_pool.members();
         let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
         let (servers, clients): (Vec<_>, Vec<_>) = alive.partition(|member| membership::is_server(member));
@@ -114,5 +103,67 @@ impl GaugeReader {
         };
         metrics::gauge!("autopilot.healthy").set(healthy);
         metrics::gauge!("autopilot.failure_tolerance").set(tolerance);
+    }
+}
+
+/// Closes each interval after a call of `record_gauges`, and sends it to the sinks in `export`. Never returns.
+async fn close_intervals(export: Option<watch::Receiver<TelemetrySettings>>, record_gauges: impl Fn()) {
+    let mut sender = MetricsSender::default();
+    let mut ticks = interval_at(Instant::now() + INTERVAL, INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        record_gauges();
+        let metrics = telemetry::metrics();
+        metrics.close_interval(SystemTime::now());
+        if let Some(export) = &export {
+            let settings = export.borrow().clone();
+            sender.send_interval(metrics, &settings).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::net::UnixDatagram;
+
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::supervisor::fixtures::{eventually, while_running};
+    use crate::telemetry::{MetricsSink, SinkProtocol};
+
+    #[tokio::test(start_paused = true)]
+    async fn gauges_are_read_at_the_end_of_each_interval_even_without_an_export() {
+        let readings = Cell::new(0);
+        while_running(close_intervals(None, || readings.set(readings.get() + 1)), async {
+            sleep(INTERVAL / 2).await;
+            for expected in 0..3 {
+                assert_eq!(readings.get(), expected);
+                sleep(INTERVAL).await;
+            }
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sink_from_a_reload_gets_intervals_once_it_is_reachable() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("statsd");
+        let settings = watch::Sender::new(TelemetrySettings::default());
+        let record = || metrics::gauge!("members.servers").set(1.0);
+        while_running(close_intervals(Some(settings.subscribe()), record), async {
+            sleep(INTERVAL * 3 / 2).await;
+            let sink = MetricsSink { protocol: SinkProtocol::Statsd, address: format!("unix://{}", path.display()) };
+            settings.send_modify(|settings| settings.sinks.push(sink));
+            sleep(INTERVAL).await;
+
+            let socket = UnixDatagram::bind(&path).unwrap();
+            socket.set_nonblocking(true).unwrap();
+            let mut datagram = vec![0; 65_536];
+            eventually("the sink gets an interval", || socket.recv(&mut datagram).is_ok()).await;
+        })
+        .await;
     }
 }

@@ -41,20 +41,10 @@ impl ProblemExporter {
             sleep(INTERVAL).await;
             self.export_service_counts(&self.server.replica);
             self.kv_copies.export_kv_copies(&mut lags);
-            // A series would keep its last value until it expires.
-            counts.values_mut().for_each(|count| *count = 0);
-            let mut tag = None;
             // While Consul is in charge, this server's state describes nothing.
-            if !self.takeover.is_idle() {
-                let mut status = ClusterStatus::from(self.facts.read_facts().await);
-                // Each server reports its own, so that an alert names the right host, and no finding is passed around.
-                status.findings.retain(|agent, _| *agent == status.node);
-                let problems = diagnose(&status, jiff::Timestamp::now());
-                for problem in &problems {
-                    *counts.entry((problem.kind, problem.severity)).or_default() += 1;
-                }
-                tag = AgentFinding::to_tag(&status.findings.remove(&status.node).unwrap_or_default(), &problems);
-            }
+            let status =
+                if self.takeover.is_idle() { None } else { Some(ClusterStatus::from(self.facts.read_facts().await)) };
+            let tag = count_problems(status, &mut counts, jiff::Timestamp::now());
             for ((kind, severity), count) in &counts {
                 metrics::gauge!("tribune.problems", "kind" => label(kind), "severity" => label(severity)).set(*count);
             }
@@ -74,7 +64,62 @@ impl ProblemExporter {
     }
 }
 
+/// Sets `counts` to the problems in `status`, and returns the tag with this server's findings.
+fn count_problems(
+    status: Option<ClusterStatus>,
+    counts: &mut BTreeMap<(ProblemKind, ProblemSeverity), u32>,
+    now: jiff::Timestamp,
+) -> Option<String> {
+    // A series would keep its last value until it expires.
+    counts.values_mut().for_each(|count| *count = 0);
+    let mut status = status?;
+    // Each server reports its own, so that an alert names the right host, and no finding is passed around.
+    status.findings.retain(|agent, _| *agent == status.node);
+    let problems = diagnose(&status, now);
+    for problem in &problems {
+        *counts.entry((problem.kind, problem.severity)).or_default() += 1;
+    }
+    AgentFinding::to_tag(&status.findings.remove(&status.node).unwrap_or_default(), &problems)
+}
+
 /// Returns the name that a kind or a severity has in JSON.
 pub(super) fn label(value: impl Serialize) -> String {
     serde_json::json!(value).as_str().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: jiff::Timestamp = jiff::Timestamp::UNIX_EPOCH;
+
+    fn status_with(has_leader: bool) -> ClusterStatus {
+        ClusterStatus { datacenter: "dc1".to_owned(), node: "n1".to_owned(), has_leader, ..ClusterStatus::default() }
+    }
+
+    #[test]
+    fn a_series_stays_at_zero_after_its_problem_or_without_a_status() {
+        let mut counts = BTreeMap::new();
+        let series = (ProblemKind::NoLeader, ProblemSeverity::Critical);
+        for (has_leader, expected) in [(Some(false), 1), (Some(false), 1), (Some(true), 0), (Some(false), 1), (None, 0)]
+        {
+            count_problems(has_leader.map(status_with), &mut counts, NOW);
+            assert_eq!(counts.get(&series), Some(&expected), "{has_leader:?}");
+        }
+    }
+
+    #[test]
+    fn findings_of_other_agents_are_neither_counted_nor_announced() {
+        let finding = AgentFinding::DnsClientLimited { client: [192, 0, 2, 1].into() };
+        for (agent, expected) in [("n1", 1), ("n2", 0)] {
+            let mut status = status_with(true);
+            status.findings.insert(agent.to_owned(), vec![finding.clone()]);
+            let mut counts = BTreeMap::new();
+            let tag = count_problems(Some(status), &mut counts, NOW);
+            let announced: Vec<AgentFinding> = serde_json::from_str(tag.as_deref().unwrap_or("[]")).unwrap();
+            assert_eq!(announced.contains(&finding), expected == 1, "{agent}");
+            let counted = counts.get(&(ProblemKind::DnsClientLimited, ProblemSeverity::Warning));
+            assert_eq!(counted.copied().unwrap_or(0), expected, "{agent}");
+        }
+    }
 }
