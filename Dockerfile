@@ -1,6 +1,6 @@
 # The container image: `docker build -t tribune:0.2.0 .`
 
-FROM docker.io/library/rust:1.95.0-bookworm AS build
+FROM docker.io/library/rust:1.100.1-bookworm AS build
 # The image gets this stage's glibc, so update it.
 # Debian removes old versions, so a pinned one would stop installing.
 # hadolint ignore=DL3008

@@ -28,7 +28,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # Reaps the processes that tests kill.
       options: --init
     steps:
@@ -49,7 +49,7 @@ jobs:
     # Longer than the timeout of the step. A job that times out is canceled, which `continue-on-error` does not cover.
     timeout-minutes: 200
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create network namespaces and mounts. Chromium needs more shared memory than the default.
       options: --init --privileged --shm-size=1g
     steps:

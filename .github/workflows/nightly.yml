@@ -44,7 +44,7 @@ jobs:
           - script: resilience
             options: --privileged --volume /tmp
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init ${{ matrix.options }}
     steps:
       - uses: actions/checkout@v7

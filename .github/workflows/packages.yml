@@ -27,7 +27,7 @@ jobs:
     # Longer than the timeout of the step. A job that times out is canceled, which `continue-on-error` does not cover.
     timeout-minutes: 260
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # Podman cannot enable cgroup controllers below the container's own cgroup, because that has processes. Nor can it
       # keep its overlay file system on the container's own overlay.
       options: --init --privileged --cgroupns=host --volume /tmp --volume /var/lib/containers

@@ -1,6 +1,6 @@
 //! Selection and shutdown of the binary under test.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
 
@@ -76,13 +76,10 @@ pub fn end_program(child: &mut Child) {
     let _ = child.wait();
 }
 
-/// Tests run from `target/<profile>/deps`, and the binary that Cargo built for them is one directory up.
+/// Tests run from a directory below `target/<profile>`, which holds the binary that Cargo built for them.
 fn beside_the_tests() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let dir = test.parent().and_then(Path::parent).context("the tests are not running from a target directory")?;
-    let program = dir.join("tribune");
-    if !program.exists() {
-        bail!("{} is missing: run the tests with cargo, which builds it", program.display());
-    }
-    Ok(program)
+    let mut candidates = test.ancestors().map(|directory| directory.join("tribune"));
+    let program = candidates.find(|candidate| candidate.is_file());
+    program.with_context(|| format!("no `tribune` is above {}: run the tests with cargo", test.display()))
 }

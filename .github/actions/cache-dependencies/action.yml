@@ -18,11 +18,7 @@ runs:
           /usr/local/cargo/registry/index
           ~/.cargo/registry/cache
           ~/.cargo/registry/index
-          target/debug/.fingerprint
-          target/debug/build
-          target/debug/deps/lib*
-          !target/debug/deps/libtribune*
-          target/lints/debug/.fingerprint
-          target/lints/debug/build
-          target/lints/debug/deps/lib*
-          !target/lints/debug/deps/libtribune*
+          target/debug/build/*
+          !target/debug/build/tribune*
+          target/lints/debug/build/*
+          !target/lints/debug/build/tribune*

@@ -363,8 +363,6 @@ fn damaged_file(file: &Path, detail: impl std::fmt::Display) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
 
     const ID: &str = "6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f";

@@ -177,14 +177,15 @@ impl Recorder for &'static MetricsRegistry {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        self.find_or_add_series(key, MetricKind::Counter).map_or_else(Counter::noop, Counter::from_arc)
+        self.find_or_add_series(key, MetricKind::Counter).map_or_else(Counter::noop, |series| Counter::from_arc(series))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        self.find_or_add_series(key, MetricKind::Gauge).map_or_else(Gauge::noop, Gauge::from_arc)
+        self.find_or_add_series(key, MetricKind::Gauge).map_or_else(Gauge::noop, |series| Gauge::from_arc(series))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        self.find_or_add_series(key, MetricKind::Sample).map_or_else(Histogram::noop, Histogram::from_arc)
+        self.find_or_add_series(key, MetricKind::Sample)
+            .map_or_else(Histogram::noop, |series| Histogram::from_arc(series))
     }
 }

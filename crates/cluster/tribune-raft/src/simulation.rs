@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 pub use crate::random::seed_randomness;
 
@@ -274,17 +274,17 @@ impl OpenedSimulatedDisk {
 }
 
 impl OpenedSimulatedFile {
-    fn with_file<T>(&self, work: impl FnOnce(&mut SimulatedFile) -> Result<T, io::Error>) -> Result<T, io::Error> {
-        self.disk.with_content(|disk| work(if self.is_journal { &mut disk.journal } else { &mut disk.log }))
+    fn with_file<T>(&self, work: impl FnOnce(&mut SimulatedFile) -> Result<T, io::Error>) -> Result<T, BackendError> {
+        Ok(self.disk.with_content(|disk| work(if self.is_journal { &mut disk.journal } else { &mut disk.log }))?)
     }
 }
 
 impl StorageBackend for OpenedSimulatedFile {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.with_file(|file| Ok(file.current.len() as u64))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.with_file(|file| {
             let from = offset as usize;
             let range = file.current.get(from..from + out.len());
@@ -293,14 +293,14 @@ impl StorageBackend for OpenedSimulatedFile {
         })
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.with_file(|file| {
             file.change(DiskChange::Length(len as usize));
             Ok(())
         })
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.with_file(|file| {
             for change in file.unsynced.drain(..) {
                 change.apply(&mut file.durable);
@@ -309,7 +309,7 @@ impl StorageBackend for OpenedSimulatedFile {
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.with_file(|file| {
             file.change(DiskChange::Write { offset: offset as usize, bytes: data.to_vec() });
             Ok(())

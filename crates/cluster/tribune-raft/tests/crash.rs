@@ -16,7 +16,7 @@ use openraft::alias::OneshotReceiverOf;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use tribune_core::{Command, Deregistration, DeregistrationTarget, NodeName, SplitMix64};
 
 use crate::blocking_pool::BlockingPool;
@@ -78,11 +78,11 @@ impl Recorder {
 }
 
 impl StorageBackend for Recorder {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.content.lock().len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let content = self.content.lock();
         let from = offset as usize;
         let range = content.get(from..from + out.len()).ok_or_else(beyond_the_end)?;
@@ -90,20 +90,20 @@ impl StorageBackend for Recorder {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.content.lock().resize(len as usize, 0);
         self.note(Event::Length(len));
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if !self.is_forgetful.load(Ordering::SeqCst) {
             self.note(Event::Sync);
         }
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let from = offset as usize;
         let mut content = self.content.lock();
         content.get_mut(from..from + data.len()).ok_or_else(beyond_the_end)?.copy_from_slice(data);

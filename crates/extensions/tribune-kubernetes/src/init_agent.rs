@@ -34,7 +34,7 @@ pub(crate) fn run(arguments: &InitAgentArguments) -> anyhow::Result<()> {
     let failed = || format!("failed to prepare {}", directory.display());
     if let Some(file) = &arguments.ca_file {
         let certificate = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let marker = format!("{CA_MARKER_PREFIX}{:x}", Sha256::digest(certificate));
+        let marker = format!("{CA_MARKER_PREFIX}{}", hex::encode(Sha256::digest(certificate)));
         discard_foreign_data(directory, &marker).with_context(failed)?;
     }
 

@@ -96,7 +96,7 @@ pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
     };
     tokio::select! {
         outcome = Box::pin(work) => outcome,
-        never = Box::pin(context.stay_logged_in()) => match never {},
+        never = Box::pin(context.stay_logged_in()) => never,
         _ = tasks.join_next() => anyhow::bail!("the watches of the cluster have ended"),
     }
 }
@@ -129,7 +129,7 @@ impl SyncContext<'_> {
         let mut session = None;
         let outcome = tokio::select! {
             rejected = Box::pin(self.write_whenever_locked(&mut session)) => Err(rejected),
-            never = Box::pin(renew) => match never {},
+            never = Box::pin(renew) => never,
             () = Box::pin(self.status.clone().serve(listener)) => Ok(()),
             () = self.arguments.registry.wait_for_change(credentials) => {
                 Err(anyhow::anyhow!("the token file or the CA file has changed: start the sync again"))
@@ -196,13 +196,13 @@ impl SyncContext<'_> {
         tokio::select! {
             reason = lock.wait_until_lost() => anyhow::bail!("lost the lock: {reason}"),
             error = Box::pin(ServiceRegistrar::new(self).run(format!("{prefix}/.lock"), session)) => Err(error),
-            never = Box::pin(mirror) => Ok(never),
+            never = Box::pin(mirror) => never,
         }
     }
 
     async fn stay_logged_in(&self) -> Infallible {
         let arguments = &self.arguments.registry;
-        let Some(method) = &arguments.login_method else { return pending().await };
+        let Some(method) = &arguments.login_method else { pending().await };
         let credential = || async {
             let path = &arguments.bearer_token_file;
             let file = path.clone();

@@ -253,7 +253,7 @@ pub(crate) fn next_timestamp_ms() -> u64 {
     static LATEST: AtomicU64 = AtomicU64::new(0);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let next = |latest: u64| (latest + 1).clamp(now, now + CLOCK_LEAD_MS_MAX).max(latest);
-    let (Ok(latest) | Err(latest)) = LATEST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(next(it)));
+    let (Ok(latest) | Err(latest)) = LATEST.try_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(next(it)));
     next(latest)
 }
 

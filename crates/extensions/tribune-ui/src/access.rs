@@ -15,7 +15,7 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -173,7 +173,7 @@ async fn respond(request: &PageRequest, content: Result<Content, ApiFailure>) ->
 }
 
 /// Renders a list page below the links to its siblings. `create` labels the button that adds an object.
-async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, body: Markup) -> Content {
+async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, body: Html) -> Content {
     const SECTIONS: [(&str, &str); 4] =
         [("tokens", "Tokens"), ("policies", "Policies"), ("roles", "Roles"), ("check", "Check a permission")];
     let may_write = create.is_some() && request.api.may_write("acl", "").await;
@@ -194,7 +194,7 @@ async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, b
 }
 
 /// Renders a page about one object. `section` is the path of its list.
-fn object_page(request: &PageRequest, section: &str, title: &str, actions: Markup, body: Markup) -> Content {
+fn object_page(request: &PageRequest, section: &str, title: &str, actions: Html, body: Html) -> Content {
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["access", section])) { "Access / " (section) } }
         div.heading { h1 { (title) } div.buttons { (actions) } }
@@ -204,7 +204,7 @@ fn object_page(request: &PageRequest, section: &str, title: &str, actions: Marku
 }
 
 /// Renders the Edit and Delete buttons of the page's object, if the user may use them.
-async fn object_actions(request: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Markup {
+async fn object_actions(request: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Html {
     let form = html! {
         form method="post" action=(request.link(&["access", section, request.name(), "delete"])) {
             (request.form_token.field())
@@ -219,7 +219,7 @@ async fn object_actions(request: &PageRequest, section: &str, is_global: bool, c
 }
 
 /// Like [`object_actions`], with `deletion` in the dialog of the Delete button.
-async fn actions_with_deletion(request: &PageRequest, section: &str, is_global: bool, deletion: Markup) -> Markup {
+async fn actions_with_deletion(request: &PageRequest, section: &str, is_global: bool, deletion: Html) -> Html {
     let home = home_datacenter(request, is_global).await.unwrap_or_else(|_| request.api.datacenter.clone());
     html! {
         @if request.api.may_write("acl", "").await {
@@ -249,7 +249,7 @@ async fn wants_form(request: &PageRequest) -> Result<bool, ApiFailure> {
 }
 
 /// Renders the form of the page's object. `hash` identifies the version that the user is editing.
-fn object_form(request: &PageRequest, section: &str, hash: &str, notice: Markup, fields: Markup) -> Markup {
+fn object_form(request: &PageRequest, section: &str, hash: &str, notice: Html, fields: Html) -> Html {
     html! {
         (notice)
         form.panel.form method="post" action=(request.link(&["access", section, request.name()])) {
@@ -261,7 +261,7 @@ fn object_form(request: &PageRequest, section: &str, hash: &str, notice: Markup,
 }
 
 /// Renders the submit and Cancel buttons of an object's form.
-fn form_buttons(request: &PageRequest, section: &str, label: &str) -> Markup {
+fn form_buttons(request: &PageRequest, section: &str, label: &str) -> Html {
     let back = editor_links(request, section).back;
     html! { div.buttons { button.primary { (label) } a.button href=(back) { "Cancel" } } }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::clients::{ClientsBody, ServiceClientBody};
 
 use crate::api::{ApiSession, ApiTarget};
@@ -20,13 +20,13 @@ pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
 }
 
 /// Renders the clients that query a service.
-pub(crate) async fn section(request: &PageRequest, name: &str) -> Markup {
+pub(crate) async fn section(request: &PageRequest, name: &str) -> Html {
     let response = request.api.get::<ClientsBody>(ApiTarget::new(ROUTE).parameter("service", name)).await;
     let body = response.map_or_else(|failure| unavailable(&failure), |response| list(request, &response.value));
     panel("Clients", html! {}, body)
 }
 
-fn list(request: &PageRequest, body: &ClientsBody) -> Markup {
+fn list(request: &PageRequest, body: &ClientsBody) -> Html {
     let clients: Vec<_> = body.services.iter().flat_map(|service| &service.clients).collect();
     html! {
         @if clients.is_empty() { p.note { "The servers have recorded no queries since they started." } } @else {
@@ -40,7 +40,7 @@ fn list(request: &PageRequest, body: &ClientsBody) -> Markup {
     }
 }
 
-fn line(request: &PageRequest, client: &ServiceClientBody) -> Markup {
+fn line(request: &PageRequest, client: &ServiceClientBody) -> Html {
     let rate = rate_text(client.per_second);
     html! {
         tr {

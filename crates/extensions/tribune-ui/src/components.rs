@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 use tribune_api::summary::{BriefService, MAINTENANCE, ServiceSummary};
@@ -54,7 +54,7 @@ impl Condition {
     }
 
     /// Renders a dot, a pause sign, a triangle or a cross.
-    pub(crate) fn sign(self) -> Markup {
+    pub(crate) fn sign(self) -> Html {
         if self == Self::Passing {
             // The stylesheet displays one of the two, so that the label for screen readers changes with the color.
             // They are not groups, which Chromium announces even if they are not displayed.
@@ -69,16 +69,16 @@ impl Condition {
     }
 
     /// Renders the sign of a status, or a ring if it is unknown.
-    pub(crate) fn optional_sign(condition: Option<Self>) -> Markup {
+    pub(crate) fn optional_sign(condition: Option<Self>) -> Html {
         condition.map_or_else(|| html! { span.sign.unknown role="img" aria-label="unknown" {} }, Self::sign)
     }
 
     /// Renders the sign around the origin of an enclosing drawing.
-    pub(crate) fn sign_in_drawing(self) -> Markup {
+    pub(crate) fn sign_in_drawing(self) -> Html {
         html! { g.sign.(self.class()) { (self.shape()) } }
     }
 
-    fn shape(self) -> Markup {
+    fn shape(self) -> Html {
         match self {
             Self::Passing => html! { circle cx="8" cy="8" r="4.5" {} },
             Self::Maintenance => html! { path d="M4 3h3v10H4zM9 3h3v10H9z" {} },
@@ -98,7 +98,7 @@ impl Condition {
     }
 
     /// Renders the status in words, with the time for which it has lasted.
-    pub(crate) fn since(self, label: &str, since: Option<Timestamp>, now: Timestamp) -> Markup {
+    pub(crate) fn since(self, label: &str, since: Option<Timestamp>, now: Timestamp) -> Html {
         html! { span.state.(self.class()) { (label) @if let Some(since) = since { " for " (lasting(since, now)) } } }
     }
 }
@@ -113,7 +113,7 @@ pub(crate) struct StatusCounts {
 }
 
 /// Renders a note for a duration that the server could only derive from the current checks.
-pub(crate) fn estimate_note(service: &ServiceSummary) -> Markup {
+pub(crate) fn estimate_note(service: &ServiceSummary) -> Html {
     let is_estimate = service.down_since.is_some() && service.down_index.is_none();
     html! { @if is_estimate { " " span.muted title="The server did not see the outage begin" { "(estimated)" } } }
 }
@@ -161,7 +161,7 @@ impl StatusCounts {
     }
 
     /// Renders a bar that shows the share of instances in each status.
-    pub(crate) fn bar(self) -> Markup {
+    pub(crate) fn bar(self) -> Html {
         const WIDTH: usize = 100;
         // The minimum width keeps one unhealthy instance in a thousand visible.
         let width = |part: usize| if part == 0 { 0 } else { (part * WIDTH / self.total()).max(3) };
@@ -181,12 +181,12 @@ impl StatusCounts {
 }
 
 /// Renders a titled box. `aside` goes into the opposite corner of its header.
-pub(crate) fn panel(title: &str, aside: Markup, body: Markup) -> Markup {
+pub(crate) fn panel(title: &str, aside: Html, body: Html) -> Html {
     html! { section.panel { header { h2 { (title) } (aside) } (body) } }
 }
 
 /// Renders a button that opens a dialog with `body`. It needs no script.
-pub(crate) fn dialog(label: &str, id: &str, body: Markup) -> Markup {
+pub(crate) fn dialog(label: &str, id: &str, body: Html) -> Html {
     html! {
         button popovertarget=(id) { (label) }
         div.dialog id=(id) popover role="dialog" aria-label=(label) { h2 { (label) } (body) }
@@ -194,12 +194,12 @@ pub(crate) fn dialog(label: &str, id: &str, body: Markup) -> Markup {
 }
 
 /// Renders the button that closes the dialog `id`. It takes the focus unless an earlier field has `autofocus`.
-pub(crate) fn cancel_button(id: &str) -> Markup {
+pub(crate) fn cancel_button(id: &str) -> Html {
     html! { button type="button" popovertarget=(id) popovertargetaction="hide" autofocus { "Cancel" } }
 }
 
 /// Renders links that select one value of a query parameter.
-pub(crate) fn choice(request: &PageRequest, label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+pub(crate) fn choice(request: &PageRequest, label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Html {
     html! {
         div.choice role="group" aria-label=(label) {
             @for (value, text) in options {
@@ -210,7 +210,7 @@ pub(crate) fn choice(request: &PageRequest, label: &str, name: &str, chosen: &st
 }
 
 /// Renders a text field that filters the page's list as the user types, keeping the parameters in `kept`.
-pub(crate) fn filter_field(request: &PageRequest, label: &str, kept: &[&str]) -> Markup {
+pub(crate) fn filter_field(request: &PageRequest, label: &str, kept: &[&str]) -> Html {
     html! {
         input type="search" name="filter" value=[request.query.get("filter")] placeholder=(label) aria-label=(label)
             spellcheck="false" data-live;
@@ -219,18 +219,18 @@ pub(crate) fn filter_field(request: &PageRequest, label: &str, kept: &[&str]) ->
 }
 
 /// Renders why a part of a page is missing, so that it does not look empty.
-pub(crate) fn unavailable(failure: &ApiFailure) -> Markup {
+pub(crate) fn unavailable(failure: &ApiFailure) -> Html {
     html! { p.note { "Unavailable: " (failure.text) } }
 }
 
 /// Renders key-value pairs with non-empty values.
-pub(crate) fn pairs(pairs: &BTreeMap<String, String>) -> Markup {
+pub(crate) fn pairs(pairs: &BTreeMap<String, String>) -> Html {
     let set = pairs.iter().filter(|(_, value)| !value.is_empty());
     html! { dl.pairs { @for (key, value) in set { dt { (key) } dd { code { (value) } } } } }
 }
 
 /// Renders the time elapsed since `since`, with the start time on hover. The script keeps it up to date.
-pub(crate) fn lasting(since: Timestamp, now: Timestamp) -> Markup {
+pub(crate) fn lasting(since: Timestamp, now: Timestamp) -> Html {
     html! {
         time datetime=(since) title=(since.strftime("%Y-%m-%d %H:%M:%S UTC")) { (format_duration(elapsed(since, now), TwoUnits)) }
     }
@@ -260,7 +260,7 @@ pub(crate) fn grouped(number: usize) -> String {
 }
 
 /// Renders the first few tags and a count of the rest.
-pub(crate) fn tag_list(tags: &[String]) -> Markup {
+pub(crate) fn tag_list(tags: &[String]) -> Html {
     const SHOWN_MAX: usize = 4;
     let more = tags.len().saturating_sub(SHOWN_MAX);
     html! {
@@ -272,7 +272,7 @@ pub(crate) fn tag_list(tags: &[String]) -> Markup {
 }
 
 /// Like [`tag_list`], beginning with the tags that are or contain one of the lowercase `words`.
-pub(crate) fn tag_list_matching(tags: &[String], words: &[String]) -> Markup {
+pub(crate) fn tag_list_matching(tags: &[String], words: &[String]) -> Html {
     let mut tags = tags.to_vec();
     tags.sort_by_cached_key(|tag| {
         let tag = tag.to_lowercase();
@@ -303,7 +303,7 @@ impl Pages {
     }
 
     /// Renders links to the previous and next pages, if there are any.
-    pub(crate) fn links(&self, request: &PageRequest) -> Markup {
+    pub(crate) fn links(&self, request: &PageRequest) -> Html {
         let range = self.range();
         let link = |page: usize| request.link_with("page", &page.to_string());
         html! {
@@ -338,7 +338,7 @@ pub(crate) fn shortened(line: &str) -> String {
 }
 
 /// Renders a text box with a copy button.
-pub(crate) fn copyable(text: &str) -> Markup {
+pub(crate) fn copyable(text: &str) -> Html {
     html! { div.copyable { pre { code { (text) } } button type="button" data-copy { "Copy" } } }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::line_diff::{DiffLine, diff_hunks};
 
 use crate::components::{counted, grouped};
@@ -23,7 +23,7 @@ struct DiffMarks {
 }
 
 /// Renders the difference between two values, which may be binary.
-pub(crate) fn value_difference(old: &[u8], new: &[u8]) -> Markup {
+pub(crate) fn value_difference(old: &[u8], new: &[u8]) -> Html {
     if let (Some(old), Some(new)) = (as_text(old), as_text(new)) {
         return difference(old, new);
     }
@@ -48,7 +48,7 @@ fn readable(value: &[u8]) -> String {
 }
 
 /// Renders a line diff with context.
-pub(crate) fn difference(old: &str, new: &str) -> Markup {
+pub(crate) fn difference(old: &str, new: &str) -> Html {
     if old == new {
         return html! { p.muted { "The text is unchanged." } };
     }
@@ -74,7 +74,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Markup {
     }
 }
 
-fn hunks(old: &str, new: &str, marks: DiffMarks) -> Markup {
+fn hunks(old: &str, new: &str, marks: DiffMarks) -> Html {
     let old: Vec<_> = lines(old).collect();
     let new: Vec<_> = lines(new).collect();
     let mut hunks = diff_hunks(&old, &new, Instant::now() + DIFFERENCE_TIMEOUT);
@@ -103,7 +103,7 @@ fn hunks(old: &str, new: &str, marks: DiffMarks) -> Markup {
     }
 }
 
-fn changed_line(line: &str, marks: DiffMarks) -> Markup {
+fn changed_line(line: &str, marks: DiffMarks) -> Html {
     let (text, ending) = split_line(line);
     let text = if marks.white_space { text.replace(' ', "·").replace('\t', "→") } else { text.to_owned() };
     html! {

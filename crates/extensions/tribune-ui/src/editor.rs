@@ -17,7 +17,7 @@ pub(crate) mod text_draft;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tracing::debug;
 use tribune_api::query_parameters::PercentEncoded;
 
@@ -54,10 +54,10 @@ pub(crate) trait EditDraft: Default {
     fn contents(&self) -> Vec<u8>;
 
     /// Renders the inputs. This cannot fail, because the page may hold the only copy of the draft.
-    async fn fields(&self, request: &PageRequest, step: EditStep) -> Markup;
+    async fn fields(&self, request: &PageRequest, step: EditStep) -> Html;
 
     /// Renders what saving would change. Fails if the draft is invalid.
-    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure>;
+    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Html, ApiFailure>;
 
     /// Replaces the object at `version`. Returns the URL of its page, or `None` if it has another version by now.
     async fn write(&self, request: &PageRequest, version: &str) -> Result<Option<String>, ApiFailure>;
@@ -66,7 +66,7 @@ pub(crate) trait EditDraft: Default {
     fn links(request: &PageRequest) -> EditorLinks;
 
     /// Puts the form on a page.
-    fn page(&self, request: &PageRequest, step: EditStep, form: Markup) -> Content;
+    fn page(&self, request: &PageRequest, step: EditStep, form: Html) -> Content;
 }
 
 /// An object as the servers have it.
@@ -98,7 +98,7 @@ enum SubmissionOutcome {
     /// The servers have the draft. Holds the URL of the object's page.
     Saved(String),
     /// The user has to look at this form first.
-    Review(Markup),
+    Review(Html),
 }
 
 /// Why a submission returns to the editor.
@@ -215,7 +215,7 @@ impl SubmissionFailure {
         if failure.status.is_server_error() { Self::Unconfirmed(failure) } else { Self::NotSaved(failure) }
     }
 
-    fn notice(&self) -> Markup {
+    fn notice(&self) -> Html {
         let (summary, failure) = match self {
             Self::NotSaved(failure) => ("Not saved: ", failure),
             Self::Unconfirmed(failure) => ("The servers did not confirm the save: ", failure),
@@ -232,11 +232,11 @@ impl SubmissionFailure {
 }
 
 /// Renders a warning above the changes of a review.
-pub(crate) fn warning(text: Markup) -> Markup {
+pub(crate) fn warning(text: Html) -> Html {
     html! { p.notice.warn role="alert" { (Condition::Warning.sign()) (text) } }
 }
 
-fn conflict_notice<D: EditDraft>(base: &str, version: &str) -> Markup {
+fn conflict_notice<D: EditDraft>(base: &str, version: &str) -> Html {
     warning(html! {
         strong { "This " (D::NOUN) " was " (concurrent_change(base, version)) " while you were editing it. " }
         @if version == ABSENT_VERSION { (D::RECREATION) } @else {
@@ -259,7 +259,7 @@ async fn respond_with_editor<D: EditDraft>(
     request: &PageRequest,
     draft: &D,
     base: Option<&str>,
-    notice: Markup,
+    notice: Html,
 ) -> Response {
     let body = html! {
         (notice)
@@ -275,7 +275,7 @@ async fn respond_with_editor<D: EditDraft>(
 }
 
 /// Renders the review. Save submits the inputs under "Continue editing", so it can neither skip nor lose them.
-async fn review_form<D: EditDraft>(request: &PageRequest, draft: &D, version: &str, changes: Markup) -> Markup {
+async fn review_form<D: EditDraft>(request: &PageRequest, draft: &D, version: &str, changes: Html) -> Html {
     let body = html! {
         input type="hidden" name="reviewed" value=(fingerprint(draft));
         (changes)
@@ -291,7 +291,7 @@ async fn review_form<D: EditDraft>(request: &PageRequest, draft: &D, version: &s
     form::<D>(request, Some(version), body)
 }
 
-fn form<D: EditDraft>(request: &PageRequest, version: Option<&str>, body: Markup) -> Markup {
+fn form<D: EditDraft>(request: &PageRequest, version: Option<&str>, body: Html) -> Html {
     html! {
         form.panel.form.editor method="post" enctype="multipart/form-data" action=(D::links(request).action) {
             (request.form_token.field())
@@ -301,11 +301,11 @@ fn form<D: EditDraft>(request: &PageRequest, version: Option<&str>, body: Markup
     }
 }
 
-fn save_button(label: &str) -> Markup {
+fn save_button(label: &str) -> Html {
     html! { button.primary name="confirmed" value="1" { (label) } }
 }
 
-fn cancel_link<D: EditDraft>(request: &PageRequest) -> Markup {
+fn cancel_link<D: EditDraft>(request: &PageRequest) -> Html {
     html! { a.button href=(D::links(request).back) { "Cancel" } }
 }
 

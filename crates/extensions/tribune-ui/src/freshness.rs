@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::diagnosis::{Problem, ProblemKind};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
@@ -124,7 +124,7 @@ impl OutageDiagnosis {
 }
 
 /// Says why a page may not show the present state. Renders nothing if it does.
-pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Html {
     let name = if content.tab.is_about_all() { &request.site.config.datacenter } else { &request.api.datacenter };
     let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
     let OutageDiagnosis { cause, related } = &content.outage;

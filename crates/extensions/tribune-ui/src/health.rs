@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::health::{DEFAULT_PRIORITY, HealthCheck, HealthEntry};
 use tribune_api::history::StatusSinceBody;
@@ -30,7 +30,7 @@ pub(crate) fn combined_condition(checks: impl Iterator<Item = Condition>) -> Con
 }
 
 /// Renders a check's output on one line: the cause first, then what was probed.
-pub(crate) fn cause_line(cause: &FailureCause) -> Markup {
+pub(crate) fn cause_line(cause: &FailureCause) -> Html {
     html! { code.output { (shortened(&cause.cause)) @if !cause.target.is_empty() { " " span.muted { (shortened(&cause.target)) } } } }
 }
 
@@ -48,7 +48,7 @@ pub(crate) trait HealthCheckExt {
     fn cause(&self) -> FailureCause;
 
     /// Renders the status with the time for which it has lasted.
-    fn state(&self, since: &FailingSince, now: Timestamp) -> Markup;
+    fn state(&self, since: &FailingSince, now: Timestamp) -> Html;
 
     /// Returns whether this is the agent liveness check, or the one that fails in its place.
     fn is_liveness(&self) -> bool;
@@ -91,7 +91,7 @@ impl HealthCheckExt for HealthCheck {
         }
     }
 
-    fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
+    fn state(&self, since: &FailingSince, now: Timestamp) -> Html {
         let condition = self.condition();
         let label = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.status_text() };
         condition.since(label, since.of(self), now)
@@ -146,7 +146,7 @@ impl RankColumns {
         }
     }
 
-    pub(crate) fn headings(&self) -> Markup {
+    pub(crate) fn headings(&self) -> Html {
         html! {
             @if self.has_zone { th { "Zone" } }
             @if self.has_priority { th.number title="Lower is preferred" { "Priority" } }
@@ -154,7 +154,7 @@ impl RankColumns {
     }
 
     /// A narrow screen has no headings, and shows the labels instead.
-    pub(crate) fn cells(&self, instance: &HealthEntry) -> Markup {
+    pub(crate) fn cells(&self, instance: &HealthEntry) -> Html {
         html! {
             @if self.has_zone { td.one-piece data-label="Zone" { (instance.zone().unwrap_or_default()) } }
             @if self.has_priority { td.number data-label="Priority" { (instance.priority().unwrap_or(DEFAULT_PRIORITY)) } }

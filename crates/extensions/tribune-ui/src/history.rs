@@ -8,7 +8,7 @@ mod rollout;
 use axum::response::Response;
 use http::StatusCode;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use tribune_api::history::HistoryBody;
 
@@ -223,11 +223,7 @@ pub(crate) async fn read_for_section(
 }
 
 /// Renders the history section of a page, with a link to the full history.
-pub(crate) fn section(
-    request: &PageRequest,
-    page: &Result<PastChanges, ApiFailure>,
-    chosen: &[(&str, &str)],
-) -> Markup {
+pub(crate) fn section(request: &PageRequest, page: &Result<PastChanges, ApiFailure>, chosen: &[(&str, &str)]) -> Html {
     titled_section(request, "History", page, chosen)
 }
 
@@ -237,7 +233,7 @@ pub(crate) fn titled_section(
     title: &str,
     page: &Result<PastChanges, ApiFailure>,
     chosen: &[(&str, &str)],
-) -> Markup {
+) -> Html {
     let body = match page {
         Err(failure) => unavailable(failure),
         Ok(page) if page.changes.is_empty() && page.older.is_none() => {
@@ -249,7 +245,7 @@ pub(crate) fn titled_section(
 }
 
 /// Renders the first lines of a page, and a link to the rest.
-fn recent_list(request: &PageRequest, page: &PastChanges, chosen: &[(&str, &str)]) -> Markup {
+fn recent_list(request: &PageRequest, page: &PastChanges, chosen: &[(&str, &str)]) -> Html {
     let lines = page.lines();
     let (shown, omitted) = lines.split_at(lines.len().min(RECENT_LINES));
     let next = omitted.first().map(|line| &line.newest().cursor).or(page.older.as_ref());
@@ -263,7 +259,7 @@ fn recent_list(request: &PageRequest, page: &PastChanges, chosen: &[(&str, &str)
 }
 
 /// Renders a link to the `count` lines that a list omits. Unless `is_exact`, there are more, which were not read.
-pub(crate) fn more_link(link: &str, count: usize, is_exact: bool) -> Markup {
+pub(crate) fn more_link(link: &str, count: usize, is_exact: bool) -> Html {
     html! {
         a href=(link) {
             @if count == 0 { "Some changes are left out" } @else { @if !is_exact { "At least " } (grouped(count)) " more" }
@@ -277,11 +273,11 @@ pub(crate) fn link(request: &PageRequest, chosen: &[(&str, &str)]) -> String {
 }
 
 /// Renders a link to the history page with these filters.
-pub(crate) fn view_all(request: &PageRequest, chosen: &[(&str, &str)]) -> Markup {
+pub(crate) fn view_all(request: &PageRequest, chosen: &[(&str, &str)]) -> Html {
     html! { a href=(link(request, chosen)) { "View all" } }
 }
 
-fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
+fn filters(request: &PageRequest, shows_authors: bool) -> Html {
     const KINDS: [(&str, &str); 8] = [
         ("", "All"),
         ("check", "Checks"),
@@ -313,7 +309,7 @@ fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
 }
 
 /// Renders changes with their times and authors, grouped by day.
-pub(crate) fn change_list(request: &PageRequest, lines: &[HistoryLine]) -> Markup {
+pub(crate) fn change_list(request: &PageRequest, lines: &[HistoryLine]) -> Html {
     let day_of = |line: &HistoryLine| line.newest().time.map(|time| time.strftime("%A, %-d %B").to_string());
     let today = request.now.strftime("%A, %-d %B").to_string();
 
@@ -331,7 +327,7 @@ pub(crate) fn change_list(request: &PageRequest, lines: &[HistoryLine]) -> Marku
 
 /// Renders the newest change of each subject with the number of changes that it stands for. Unless `is_exact`, the
 /// numbers were counted in only a part of the period.
-pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)], is_exact: bool) -> Markup {
+pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)], is_exact: bool) -> Html {
     html! {
         ol.changes {
             li.day { "Repeated changes (only the latest is shown)" }

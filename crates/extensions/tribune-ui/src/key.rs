@@ -11,7 +11,7 @@ pub(crate) mod replication;
 pub(crate) mod store;
 mod value;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::history::ChangeAction;
 use tribune_api::kv::{KvPair, check_key_name};
 
@@ -99,7 +99,7 @@ async fn older_changes(request: &PageRequest, name: &str) -> Content {
     Content::new(Tab::Keys, name, body)
 }
 
-fn heading(request: &PageRequest, key: &str) -> Markup {
+fn heading(request: &PageRequest, key: &str) -> Html {
     html! {
         h1 { (name::visible(&key[name::parent_of(key).len()..])) }
         @if key.ends_with('/') {
@@ -108,7 +108,7 @@ fn heading(request: &PageRequest, key: &str) -> Markup {
     }
 }
 
-fn dialogs(request: &PageRequest, entry: &KvPair, holder: Option<&KeyLockHolder>) -> Markup {
+fn dialogs(request: &PageRequest, entry: &KvPair, holder: Option<&KeyLockHolder>) -> Html {
     html! {
         (dialog("Copy or rename", "copy", copying::form(request, entry, &entry.key, holder, &cancel_button("copy"))))
         (dialog("Delete", "delete", deletion::form(request, entry, holder, &cancel_button("delete"))))

@@ -12,7 +12,7 @@ use axum::Router;
 use axum::response::Response;
 use axum::routing::{get, post};
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::{KvPair, list_key_names};
 use tribune_api::query_parameters::PercentEncoded;
 
@@ -144,7 +144,7 @@ async fn sees_all(request: &PageRequest, prefix: &str) -> bool {
     store::may_write_all(&request.api, prefix).await.unwrap_or(false)
 }
 
-async fn no_results(request: &PageRequest, prefix: &str, text: &str) -> Markup {
+async fn no_results(request: &PageRequest, prefix: &str, text: &str) -> Html {
     html! {
         section.empty {
             h2 { "No results" }
@@ -158,7 +158,7 @@ async fn no_results(request: &PageRequest, prefix: &str, text: &str) -> Markup {
 }
 
 /// Renders an empty listing. The API leaves out the keys that the user may not read, so the folder need not be empty.
-async fn no_keys(request: &PageRequest, prefix: &str, is_copy: bool) -> Markup {
+async fn no_keys(request: &PageRequest, prefix: &str, is_copy: bool) -> Html {
     if sees_all(request, prefix).await {
         return html! {
             section.empty {
@@ -190,7 +190,7 @@ async fn no_keys(request: &PageRequest, prefix: &str, is_copy: bool) -> Markup {
     }
 }
 
-fn search_form(request: &PageRequest) -> Markup {
+fn search_form(request: &PageRequest) -> Html {
     html! {
         form.filters {
             input type="search" name="search" value=[request.query.get("search")] placeholder="Search this folder"
@@ -202,7 +202,7 @@ fn search_form(request: &PageRequest) -> Markup {
 }
 
 /// Renders a row. A search finds only keys. Otherwise a name that ends in a slash is a subfolder, or the folder's own key.
-fn line(request: &PageRequest, prefix: &str, name: &str, is_search: bool) -> Markup {
+fn line(request: &PageRequest, prefix: &str, name: &str, is_search: bool) -> Html {
     let is_own_key = name == prefix;
     let is_folder = name.ends_with('/') && !is_own_key && !is_search;
     let start = if is_own_key { key::name::parent_of(prefix) } else { prefix };
@@ -224,7 +224,7 @@ fn line(request: &PageRequest, prefix: &str, name: &str, is_search: bool) -> Mar
 }
 
 /// Renders the actions on a folder. Those that write need the permission on the folder or on one of its first entries.
-async fn actions(request: &PageRequest, prefix: &str, names: &[String], is_copy: bool) -> Markup {
+async fn actions(request: &PageRequest, prefix: &str, names: &[String], is_copy: bool) -> Html {
     const ENTRIES_CHECKED: usize = 32;
     let checked: Vec<_> = [prefix].into_iter().chain(names.iter().take(ENTRIES_CHECKED).map(String::as_str)).collect();
     let writable = if is_copy { Vec::new() } else { request.api.may_write_each("key", &checked).await };

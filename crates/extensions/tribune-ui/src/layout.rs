@@ -5,7 +5,7 @@ pub(crate) mod error_page;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::assets::asset_path;
 use crate::federation::FederationState;
@@ -21,7 +21,7 @@ const NOT_LOGGED_IN: &str = "You are not logged in";
 pub(crate) struct Content {
     pub(crate) title: String,
     pub(crate) tab: Tab,
-    pub(crate) body: Markup,
+    pub(crate) body: Html,
     /// Version of the data that a live page was rendered from, or `None` for a static page.
     pub(crate) version: Option<String>,
     /// Age of the cached data, if any.
@@ -36,7 +36,7 @@ pub(crate) struct Content {
 
 impl Content {
     /// Creates a static page.
-    pub(crate) fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Self {
+    pub(crate) fn new(tab: Tab, title: impl Into<String>, body: Html) -> Self {
         Self {
             title: title.into(),
             tab,
@@ -139,7 +139,7 @@ pub(crate) const FEDERATION_SECTIONS: [NavigationEntry; 2] = [
 ];
 
 /// Renders the complete HTML document.
-pub(crate) fn document(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+pub(crate) fn document(request: &PageRequest, content: &Content, context: &LayoutContext) -> Html {
     let base = &request.site.config.content_path;
     let is_stale = !context.freshness.is_current() && !content.tab.is_about_all();
     html! {
@@ -170,7 +170,7 @@ pub(crate) fn document(request: &PageRequest, content: &Content, context: &Layou
     }
 }
 
-fn header(request: &PageRequest, context: &LayoutContext) -> Markup {
+fn header(request: &PageRequest, context: &LayoutContext) -> Html {
     html! {
         header.top {
             a.brand href=(request.link(&[])) aria-label="Tribune" { (mark()) span { "Tribune" } }
@@ -186,7 +186,7 @@ fn header(request: &PageRequest, context: &LayoutContext) -> Markup {
 }
 
 /// Renders the sidebar. On small screens it is a popover, which needs no script.
-fn navigation(request: &PageRequest, open: Tab, context: &LayoutContext) -> Markup {
+fn navigation(request: &PageRequest, open: Tab, context: &LayoutContext) -> Html {
     let links = |entries: &[NavigationEntry]| {
         html! {
             @for (tab, name, path, outline) in entries {
@@ -204,12 +204,12 @@ fn navigation(request: &PageRequest, open: Tab, context: &LayoutContext) -> Mark
     }
 }
 
-fn icon(outline: &str) -> Markup {
+fn icon(outline: &str) -> Html {
     html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(outline) {} } }
 }
 
 /// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
-fn reader_link(request: &PageRequest, reader: &Reader) -> Markup {
+fn reader_link(request: &PageRequest, reader: &Reader) -> Html {
     let login = request.login_link();
     let user_icon = icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0");
     html! {
@@ -221,7 +221,7 @@ fn reader_link(request: &PageRequest, reader: &Reader) -> Markup {
     }
 }
 
-fn mark() -> Markup {
+fn mark() -> Html {
     html! {
         svg.mark viewBox="0 0 24 24" aria-hidden="true" {
             path d="M6 17.5 12 6.5l6 11z" {}
@@ -233,7 +233,7 @@ fn mark() -> Markup {
 }
 
 /// Renders the datacenter switcher, whose links lead to the same page.
-fn datacenter_menu(request: &PageRequest, federation: &FederationState) -> Markup {
+fn datacenter_menu(request: &PageRequest, federation: &FederationState) -> Html {
     let current = &request.api.datacenter;
     html! {
         details.menu {
@@ -252,7 +252,7 @@ fn datacenter_menu(request: &PageRequest, federation: &FederationState) -> Marku
     }
 }
 
-fn key_help() -> Markup {
+fn key_help() -> Html {
     const KEYS: [(&str, &str); 6] = [
         ("/", "search"),
         ("j  k", "next or previous row"),
@@ -277,7 +277,7 @@ fn key_help() -> Markup {
 
 /// Renders a login prompt in place of an empty service list. Every datacenter has services, so an empty list means that
 /// the user cannot read them. Returns `None` if ACLs are disabled.
-pub(crate) async fn unreadable(request: &PageRequest) -> Option<Markup> {
+pub(crate) async fn unreadable(request: &PageRequest) -> Option<Html> {
     let (title, advice) = match Reader::find(&request.own_api()).await {
         Reader::Everybody => return None,
         Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
@@ -286,6 +286,6 @@ pub(crate) async fn unreadable(request: &PageRequest) -> Option<Markup> {
     Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(request)) } })
 }
 
-fn login_button(request: &PageRequest) -> Markup {
+fn login_button(request: &PageRequest) -> Html {
     html! { p { a.button.primary href=(request.login_link()) { "Log in" } } }
 }

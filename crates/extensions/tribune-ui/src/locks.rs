@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 use tribune_api::session::{LABEL_SEPARATOR, SessionEntry};
@@ -56,13 +56,13 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Links to the node of a session. The label of a session from another datacenter has no page.
-pub(crate) fn session_node(request: &PageRequest, node: &str) -> Markup {
+pub(crate) fn session_node(request: &PageRequest, node: &str) -> Html {
     html! {
         @if node.contains(LABEL_SEPARATOR) { (node) } @else { a href=(request.link(&["nodes", node])) { (node) } }
     }
 }
 
-fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Markup {
+fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Html {
     html! {
         tr data-key={ "session " (session.id) } {
             td { strong { (session.name) } div { code.muted { (session.id) } } }

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::QueryParameters;
 use tribune_api::health::{HealthCheck, HealthEntry};
 use tribune_api::maintenance::MaintenanceBody;
@@ -55,21 +55,21 @@ impl<'a> MaintenanceTarget<'a> {
         checks.iter().any(|check| check.is_maintenance() && check.service_id == self.id)
     }
 
-    fn button(&self, request: &PageRequest, checks: &[HealthCheck]) -> Markup {
+    fn button(&self, request: &PageRequest, checks: &[HealthCheck]) -> Html {
         let label = if self.is_in_maintenance(checks) { "End maintenance" } else { "Start maintenance" };
         html! { a.button href=(self.link(request)) aria-label={ (label) " of " (self.name()) } { (label) } }
     }
 }
 
 /// Renders the button that starts or ends the maintenance of an instance.
-pub(crate) fn instance_button(request: &PageRequest, instance: &HealthEntry) -> Markup {
+pub(crate) fn instance_button(request: &PageRequest, instance: &HealthEntry) -> Html {
     let node = &instance.node.node;
     let service = &instance.service;
     MaintenanceTarget { node, id: &service.id, service: &service.service }.button(request, &instance.checks)
 }
 
 /// Renders the button that starts or ends the maintenance of a node.
-pub(crate) fn node_button(request: &PageRequest, node: &str, checks: &[HealthCheck]) -> Markup {
+pub(crate) fn node_button(request: &PageRequest, node: &str, checks: &[HealthCheck]) -> Html {
     MaintenanceTarget { node, id: "", service: "" }.button(request, checks)
 }
 
@@ -119,7 +119,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Says how many instances leave discovery, and which services would have none left.
-async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node: bool) -> Markup {
+async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node: bool) -> Html {
     let services = request.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
     let is_usable = |it: &&&HealthEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
     let is_lost = |service: &&ServiceSummary| {

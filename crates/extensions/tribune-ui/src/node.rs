@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use bytes::Bytes;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::agent::MemberBody;
 use tribune_api::catalog::{NodeBody, NodeService, NodeServices};
 use tribune_api::health::{HealthCheck, HealthEntry};
@@ -123,7 +123,7 @@ fn instances(node: &NodeBody, services: BTreeMap<String, NodeService>, checks: &
 }
 
 /// Renders the instances. `writable` names the services whose maintenance the user may change.
-fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &FailingSince, writable: &[&str]) -> Markup {
+fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &FailingSince, writable: &[&str]) -> Html {
     let columns = RankColumns::of(list.all());
     let line = |instance: &HealthEntry| {
         let service = &instance.service;
@@ -168,12 +168,7 @@ impl Removable {
 }
 
 /// Renders the dialog that removes the node, if that is possible and allowed.
-async fn removal(
-    request: &PageRequest,
-    node_checks: &[HealthCheck],
-    instances: usize,
-    hidden: HiddenEntries,
-) -> Markup {
+async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: usize, hidden: HiddenEntries) -> Html {
     let is_offered = match Removable::of(node_checks) {
         Some(Removable::HasNoAgent) => request.api.may_write("node", request.name()).await,
         // Only a member of the node's own gossip pool can remove it from there.

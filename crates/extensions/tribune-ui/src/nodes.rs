@@ -5,7 +5,7 @@ mod agents;
 use std::collections::HashMap;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::health::HealthCheck;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::NodeSummary;
@@ -81,7 +81,7 @@ fn condition_of(node: &NodeSummary) -> Condition {
     Condition::of_status(&node.status)
 }
 
-fn nothing(request: &PageRequest, all: usize, hidden: HiddenEntries) -> Markup {
+fn nothing(request: &PageRequest, all: usize, hidden: HiddenEntries) -> Html {
     html! {
         section.empty {
             @if all > 0 {
@@ -99,7 +99,7 @@ fn nothing(request: &PageRequest, all: usize, hidden: HiddenEntries) -> Markup {
     }
 }
 
-fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems, agents: &NodeAgents) -> Markup {
+fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems, agents: &NodeAgents) -> Html {
     let has_zones = nodes.iter().any(|node| node.zone.is_some());
     let or_unknown =
         |text: Option<&str>| html! { @if let Some(text) = text { (text) } @else { span.muted { "unknown" } } };
@@ -124,7 +124,7 @@ fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems,
     }
 }
 
-fn cells(request: &PageRequest, nodes: &[NodeSummary]) -> Markup {
+fn cells(request: &PageRequest, nodes: &[NodeSummary]) -> Html {
     let base = request.link(&["nodes"]);
     let grid = html! {
         div.padded.cells.dense[nodes.len() > NAMED_MAX] {
@@ -172,7 +172,7 @@ impl NodeProblems {
         causes.max_by_key(|check| CauseRank::of(check))
     }
 
-    fn of(&self, request: &PageRequest, node: &NodeSummary) -> Markup {
+    fn of(&self, request: &PageRequest, node: &NodeSummary) -> Html {
         let Some(worst) = self.worst(node) else { return html! {} };
         let subject = if worst.service_id.is_empty() { &worst.name } else { &worst.service_id };
         let others = self.checks.get(&node.node).map_or(0, Vec::len) - 1;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::diagnosis::{ClusterStatus, Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
@@ -189,7 +189,7 @@ struct OverviewData<'a> {
 
 impl OverviewData<'_> {
     /// Leaves the problems of `outage` to the notice above the page.
-    fn render(&self, request: &PageRequest, outage: &OutageDiagnosis) -> Markup {
+    fn render(&self, request: &PageRequest, outage: &OutageDiagnosis) -> Html {
         let has_failed_server = self.problems.iter().any(|problem| problem.kind == ProblemKind::ServerFailed);
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
@@ -258,7 +258,7 @@ impl OverviewData<'_> {
     }
 
     /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-    fn failures(&self, request: &PageRequest, unhealthy: &[&ServiceSummary], nodes: &[&UnhealthyNode]) -> Markup {
+    fn failures(&self, request: &PageRequest, unhealthy: &[&ServiceSummary], nodes: &[&UnhealthyNode]) -> Html {
         html! {
             ul.problems {
                 @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(request, service)) }
@@ -274,7 +274,7 @@ impl OverviewData<'_> {
         }
     }
 
-    fn unhealthy_service(&self, request: &PageRequest, service: &ServiceSummary) -> Markup {
+    fn unhealthy_service(&self, request: &PageRequest, service: &ServiceSummary) -> Html {
         let counts = StatusCounts::of(service);
         let since = service.status_since().and_then(|since| since.parse().ok());
         let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
@@ -302,7 +302,7 @@ impl OverviewData<'_> {
     }
 
     /// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
-    fn unhealthy_node(&self, request: &PageRequest, node: &UnhealthyNode) -> Markup {
+    fn unhealthy_node(&self, request: &PageRequest, node: &UnhealthyNode) -> Html {
         let lost = self.lost_with(node);
 
         html! {
@@ -337,7 +337,7 @@ impl OverviewData<'_> {
         }
     }
 
-    fn planned(&self, request: &PageRequest) -> Markup {
+    fn planned(&self, request: &PageRequest) -> Html {
         let planned = &self.causes.planned;
         html! {
             ul.problems { @for check in planned.iter().take(LISTED_MAX) {

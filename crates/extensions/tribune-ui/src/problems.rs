@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::{Method, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::value::RawValue;
 use tribune_api::diagnosis::{
     ClusterStatus, Problem, ProblemKind, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource,
@@ -54,16 +54,16 @@ pub(crate) async fn load(
 }
 
 /// Renders each problem with its remedy, except the one that [`rehearsal_notice`] shows.
-pub(crate) fn render<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Markup {
+pub(crate) fn render<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Html {
     render_each(problems.into_iter().filter(|problem| problem.kind != ProblemKind::Rehearsal))
 }
 
 /// Renders the notice with which every page of a rehearsal copy starts.
-pub(crate) fn rehearsal_notice(federation: &FederationState) -> Markup {
+pub(crate) fn rehearsal_notice(federation: &FederationState) -> Html {
     render_each(federation.body.problems.iter().filter(|problem| problem.kind == ProblemKind::Rehearsal))
 }
 
-fn render_each<'a>(problems: impl Iterator<Item = &'a Problem>) -> Markup {
+fn render_each<'a>(problems: impl Iterator<Item = &'a Problem>) -> Html {
     html! {
         @for problem in problems {
             @let condition = match problem.severity {
@@ -79,7 +79,7 @@ fn render_each<'a>(problems: impl Iterator<Item = &'a Problem>) -> Markup {
 }
 
 /// Renders text in which commands are quoted in backticks.
-pub(crate) fn with_commands(text: &str) -> Markup {
+pub(crate) fn with_commands(text: &str) -> Html {
     html! { @for (at, part) in text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::prepared_query::{PreparedQueryJson, QueryFailoverJson, ServiceQueryJson};
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
@@ -46,7 +46,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Queries, "Prepared queries", body).following(response.index, response.age))
 }
 
-fn line(request: &PageRequest, query: &PreparedQueryJson) -> Markup {
+fn line(request: &PageRequest, query: &PreparedQueryJson) -> Html {
     let selection = &query.service;
     let is_template = !query.template.kind.is_empty();
     let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
@@ -63,7 +63,7 @@ fn line(request: &PageRequest, query: &PreparedQueryJson) -> Markup {
 }
 
 /// Renders the conditions that an instance must meet, and the order of those that do.
-fn criteria(selection: &ServiceQueryJson) -> Markup {
+fn criteria(selection: &ServiceQueryJson) -> Html {
     // Every field is named, so that a new one cannot be overlooked. Those with `_` have a column of their own.
     let ServiceQueryJson {
         service: _,
@@ -99,7 +99,7 @@ fn criteria(selection: &ServiceQueryJson) -> Markup {
 }
 
 /// Renders the settings of the query itself that affect its result.
-fn options(query: &PreparedQueryJson) -> Markup {
+fn options(query: &PreparedQueryJson) -> Html {
     let template = &query.template;
     html! {
         // The settings of a template have no effect without its type.
@@ -114,7 +114,7 @@ fn options(query: &PreparedQueryJson) -> Markup {
 }
 
 /// Renders a term with all of its values, or nothing if it has none.
-fn values(term: &str, values: Vec<String>) -> Markup {
+fn values(term: &str, values: Vec<String>) -> Html {
     html! { @if !values.is_empty() { dt { (term) } dd { span.tags { @for value in &values { span.tag { (value) } } } } } }
 }
 

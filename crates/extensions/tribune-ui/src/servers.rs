@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use tribune_api::diagnosis::ClusterStatus;
 use tribune_api::health::HealthCheck;
@@ -86,7 +86,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Renders the servers for the overview. It uses the facts of the diagnosis, and so needs no request to each server.
-pub(crate) fn section(request: &PageRequest, status: &ClusterStatus) -> Markup {
+pub(crate) fn section(request: &PageRequest, status: &ClusterStatus) -> Html {
     let servers = &status.servers;
     let has_zones = servers.iter().any(|server| server.zone.is_some());
     let body = html! {
@@ -119,7 +119,7 @@ pub(crate) fn section(request: &PageRequest, status: &ClusterStatus) -> Markup {
 }
 
 /// Recommends a snapshot only if the datacenter may have no built-in CA, because a snapshot would lack that.
-fn backup(datacenter: &str, state: Option<&AutopilotState>) -> Markup {
+fn backup(datacenter: &str, state: Option<&AutopilotState>) -> Html {
     let has_builtin_ca = state.map(|state| state.gossip_key.is_some());
     let snapshot = format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={datacenter}")));
     let body = html! {
@@ -149,7 +149,7 @@ fn tolerance(failures: Option<usize>, servers: usize) -> String {
     }
 }
 
-fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>, since: &FailingSince) -> Markup {
+fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>, since: &FailingSince) -> Html {
     let reports = || state.into_iter().flat_map(|state| state.servers.values());
     let report = reports().find(|it| it.name == server.name);
     let lag = report
@@ -189,7 +189,7 @@ fn condition_of(is_alive: bool, is_healthy: bool) -> Condition {
     }
 }
 
-fn raft_role(role: Option<&AutopilotRole>) -> Markup {
+fn raft_role(role: Option<&AutopilotRole>) -> Html {
     html! {
         @match role {
             Some(AutopilotRole::Leader) => strong { "Leader" },
@@ -201,7 +201,7 @@ fn raft_role(role: Option<&AutopilotRole>) -> Markup {
     }
 }
 
-fn disk_usage(disk: &DiskUsageBody) -> Markup {
+fn disk_usage(disk: &DiskUsageBody) -> Html {
     let is_low = disk.available_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN;
     html! {
         (bytes_text(disk.data_bytes)) " used, "
@@ -216,7 +216,7 @@ fn bytes_text(bytes: u64) -> String {
 }
 
 /// Renders the number of agents per version, if versions differ.
-fn version_counts(versions: &BTreeMap<String, usize>) -> Markup {
+fn version_counts(versions: &BTreeMap<String, usize>) -> Html {
     let body = html! {
         div.padded {
             p.muted { "Agents run different versions. An upgrade is in progress or incomplete." }
@@ -228,7 +228,7 @@ fn version_counts(versions: &BTreeMap<String, usize>) -> Markup {
 
 /// Renders the serving agent's log level and the command for streaming more detail. That agent has no part in another
 /// datacenter.
-async fn log(request: &PageRequest) -> Markup {
+async fn log(request: &PageRequest) -> Html {
     let own: OwnAgent = if request.api.is_remote {
         OwnAgent::default()
     } else {
@@ -245,7 +245,7 @@ async fn log(request: &PageRequest) -> Markup {
 }
 
 /// Lists the keys of the LAN pool. The WAN entry only repeats them.
-fn gossip_keys(pools: &[KeyringPool]) -> Markup {
+fn gossip_keys(pools: &[KeyringPool]) -> Html {
     let rows: Vec<_> = pools
         .iter()
         .filter(|pool| !pool.wan)

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use axum::response::Response;
 use bytes::Bytes;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::health::{HealthCheck, HealthEntry};
 
 use self::elsewhere::OtherDatacenters;
@@ -126,7 +126,7 @@ fn heading(
     others: &OtherDatacenters<'_>,
     freshness: DataFreshness,
     hidden: HiddenEntries,
-) -> Markup {
+) -> Html {
     let counts = count_instances(instances);
     let is_current = freshness.is_current();
     let is_known = is_current && counts.total() > 0 && !hidden.any();
@@ -157,7 +157,7 @@ fn heading(
 }
 
 /// Renders one row per instance, which expands to its checks and metadata.
-fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &FailingSince, may_write: bool) -> Markup {
+fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &FailingSince, may_write: bool) -> Html {
     let columns = RankColumns::of(list.all());
     let line = |instance: &HealthEntry| {
         let service = &instance.service;
@@ -188,7 +188,7 @@ fn instance_table(request: &PageRequest, list: &InstanceList<'_>, since: &Failin
 }
 
 /// Renders an instance's status and, on a line of its own, the cause.
-pub(crate) fn instance_state(request: &PageRequest, instance: &HealthEntry, since: &FailingSince) -> Markup {
+pub(crate) fn instance_state(request: &PageRequest, instance: &HealthEntry, since: &FailingSince) -> Html {
     html! {
         @match instance.worst_check(since) {
             None if instance.checks.is_empty() => span.muted { "No health checks" },
@@ -203,7 +203,7 @@ pub(crate) fn instance_state(request: &PageRequest, instance: &HealthEntry, sinc
 }
 
 /// Renders checks with their full output.
-pub(crate) fn check_list(checks: &[HealthCheck], since: &FailingSince, request: &PageRequest) -> Markup {
+pub(crate) fn check_list(checks: &[HealthCheck], since: &FailingSince, request: &PageRequest) -> Html {
     // A failed host that keeps its locks has two checks for one failure.
     let liveness = checks.iter().filter(|check| check.is_liveness()).max_by_key(|check| check.condition());
     let listed = checks.iter().filter(|check| !check.is_liveness() || Some(*check) == liveness);
@@ -226,7 +226,7 @@ fn is_own(request: &PageRequest, instance: &HealthEntry) -> bool {
 }
 
 /// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
-fn run_checks(request: &PageRequest, instance: &HealthEntry) -> Markup {
+fn run_checks(request: &PageRequest, instance: &HealthEntry) -> Html {
     html! {
         form method="post" action=(request.link(&["services", &instance.service.service, "checks"])) {
             (request.form_token.field())

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
@@ -138,7 +138,7 @@ pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
     }
 }
 
-fn filters(request: &PageRequest) -> Markup {
+fn filters(request: &PageRequest) -> Html {
     const STATUSES: [(&str, &str); 4] =
         [("", "All"), ("unhealthy", "Down or degraded"), ("maintenance", "In maintenance"), ("passing", "Passing")];
     html! {
@@ -149,7 +149,7 @@ fn filters(request: &PageRequest) -> Markup {
     }
 }
 
-pub(crate) fn nothing(request: &PageRequest, all: usize) -> Markup {
+pub(crate) fn nothing(request: &PageRequest, all: usize) -> Html {
     html! {
         section.empty {
             @if all == 0 {
@@ -165,7 +165,7 @@ pub(crate) fn nothing(request: &PageRequest, all: usize) -> Markup {
 }
 
 /// Renders the first few of `services` for the overview.
-pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSummary]) -> Markup {
+pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSummary]) -> Html {
     let all = request.link(&["services"]);
     let body = html! {
         table.list {
@@ -181,7 +181,7 @@ pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSu
     panel(title, html! { a href=(all) { "View all" } }, body)
 }
 
-fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
+fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Html {
     let heading = |order: &str, name: &str| {
         let chosen = request.query.get("sort").unwrap_or_default() == order;
         html! { a href=(request.link_with("sort", order)) aria-current=[chosen.then_some("true")] { (name) } }
@@ -204,7 +204,7 @@ fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<Str
     }
 }
 
-fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
+fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Html {
     let counts = StatusCounts::of(service);
     let since = service.status_since().and_then(|since| since.parse().ok());
     let condition = (counts.total() > 0).then(|| counts.condition());
@@ -221,7 +221,7 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
     }
 }
 
-fn name_and_counts(request: &PageRequest, service: &ServiceSummary) -> Markup {
+fn name_and_counts(request: &PageRequest, service: &ServiceSummary) -> Html {
     let counts = StatusCounts::of(service);
     let condition = (counts.total() > 0).then(|| counts.condition());
     let link = link_to_match(request, &request.api.datacenter, service, &search_term(request));

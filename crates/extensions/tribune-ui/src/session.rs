@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use axum::response::{IntoResponse, Response};
 use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::QueryParameters;
 use tribune_api::acl::TokenEntry;
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
@@ -61,12 +61,12 @@ impl FormToken {
     }
 
     /// Renders the hidden form field.
-    pub(crate) fn field(&self) -> Markup {
+    pub(crate) fn field(&self) -> Html {
         html! { input type="hidden" name=(FORM_FIELD) value=(self.value) data-resume=(self.resume_link); }
     }
 
     /// Renders the hidden field of a form that needs no login.
-    fn field_for_anybody(&self, site: &Site) -> Markup {
+    fn field_for_anybody(&self, site: &Site) -> Html {
         Self { value: self.value.clone(), resume_link: resume::link_for_anybody(site) }.field()
     }
 
@@ -161,7 +161,7 @@ async fn login_page(request: &PageRequest, from: Option<&str>, error: Option<&st
     request.respond(Ok(Content::new(Tab::None, "Log in", body))).await
 }
 
-fn secret_field(error: Option<&str>) -> Markup {
+fn secret_field(error: Option<&str>) -> Html {
     html! {
         label { "Token secret ID" input type="password" name="token" autocomplete="off" required autofocus; }
         @if let Some(error) = error { p.bad role="alert" { (error) } }

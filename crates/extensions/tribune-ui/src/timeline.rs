@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::health::HealthEntry;
 use tribune_api::history::PastChangeKind;
 
@@ -108,7 +108,7 @@ impl StateTimeline {
     }
 
     /// Renders the timeline. `suspects` are the changes before a failure, newest first, which get a row of their own.
-    pub(crate) fn section(&self, request: &PageRequest, instances: &[HealthEntry], suspects: &[ChangeEntry]) -> Markup {
+    pub(crate) fn section(&self, request: &PageRequest, instances: &[HealthEntry], suspects: &[ChangeEntry]) -> Html {
         let ranges = choice(request, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
         let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(request, page, instances, suspects));
         panel("Timeline", ranges, body)
@@ -120,7 +120,7 @@ impl StateTimeline {
         page: &PastChanges,
         instances: &[HealthEntry],
         suspects: &[ChangeEntry],
-    ) -> Markup {
+    ) -> Html {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let row = |node, id, current| StateRow::replay(node, id, current, page).clipped(self.start, known_since);
         let window = RowWindow::of(request, "rows", instances.len());
@@ -164,7 +164,7 @@ impl StateTimeline {
     }
 
     /// Renders the states of an instance, with a mark for each change of its registration.
-    fn instance_row(&self, request: &PageRequest, page: &PastChanges, node: &str, id: &str, row: &StateRow) -> Markup {
+    fn instance_row(&self, request: &PageRequest, page: &PastChanges, node: &str, id: &str, row: &StateRow) -> Html {
         let own = page
             .changes
             .iter()
@@ -176,7 +176,7 @@ impl StateTimeline {
     }
 
     /// Draws a mark for each of the changes, which are ordered newest first.
-    fn marks<'a>(&self, request: &PageRequest, changes: impl Iterator<Item = &'a ChangeEntry>) -> Markup {
+    fn marks<'a>(&self, request: &PageRequest, changes: impl Iterator<Item = &'a ChangeEntry>) -> Html {
         let in_range = changes.filter_map(|change| Some((change.time.filter(|time| *time >= self.start)?, change)));
         html! {
             @for (time, change) in in_range.take(MARKS_MAX) {
@@ -199,7 +199,7 @@ impl StateTimeline {
     }
 
     /// Draws the worst states last and with a minimum width, so that a short failure stays visible.
-    fn bar(&self, request: &PageRequest, row: &StateRow, marks: Markup) -> Markup {
+    fn bar(&self, request: &PageRequest, row: &StateRow, marks: Html) -> Html {
         const PERCENT_MIN: f64 = 0.4;
         let percent = |time: Timestamp| self.percent(request, time);
         let mut spans: Vec<_> = row.spans(request.now).filter(|(.., state)| *state != InstanceState::Absent).collect();
@@ -233,7 +233,7 @@ impl RowWindow {
     }
 
     /// Renders links to the rows before and after these, if there are any.
-    fn links(&self, request: &PageRequest) -> Markup {
+    fn links(&self, request: &PageRequest) -> Html {
         let Range { start, end } = self.range;
         let link = |skipped: usize| format!("{}#timeline", request.link_with(self.parameter, &skipped.to_string()));
         html! {

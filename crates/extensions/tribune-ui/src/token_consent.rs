@@ -4,7 +4,7 @@
 
 use axum::response::Response;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::api::ApiFailure;
 use crate::federation::FederationState;
@@ -14,7 +14,7 @@ use crate::session::{Reader, return_link};
 use crate::submitted_form::SubmittedForm;
 
 /// Says what a page about another datacenter lacks without the token, and offers to send it if that would help.
-pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Html {
     let name = &request.api.datacenter;
     let (Reader::Named { is_local, .. }, Some(member)) = (&context.reader, context.federation.datacenter(name)) else {
         return html! {};

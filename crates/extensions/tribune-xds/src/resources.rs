@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashSet};
 use envoy_types::pb::envoy::config::cluster::v3 as cluster;
 use envoy_types::pb::envoy::config::core::v3 as base;
 use envoy_types::pb::envoy::config::endpoint::v3 as endpoint;
-use envoy_types::pb::envoy::config::listener::v3::{ApiListener, Listener};
+use envoy_types::pb::envoy::config::listener::v3::Listener;
 use envoy_types::pb::envoy::config::route::v3 as route;
 use envoy_types::pb::envoy::extensions::filters::network::http_connection_manager::v3 as connection;
-use envoy_types::pb::google::protobuf::{Any, UInt32Value};
+use envoy_types::pb::google::protobuf::Any;
 use prost::Message;
 use tribune_core::endpoints::{EndpointSet, ServiceEndpoint};
 use tribune_core::instance_rank::InstanceRank;
@@ -27,39 +27,49 @@ const PRIORITIES_MAX: u32 = 128;
 
 /// Returns the listener of a gRPC channel, which routes every call to the cluster of the same name.
 pub(crate) fn listener(name: &str) -> Any {
-    let to_cluster = Some(route::route_action::ClusterSpecifier::Cluster(name.to_owned()));
-    let any_path = Some(route::route_match::PathSpecifier::Prefix(String::new()));
-    let routes = vec![route::Route {
-        r#match: Some(route::RouteMatch { path_specifier: any_path, ..Default::default() }),
-        action: Some(route::route::Action::Route(route::RouteAction {
-            cluster_specifier: to_cluster,
-            ..Default::default()
-        })),
-        ..Default::default()
-    }];
-    let virtual_hosts = vec![route::VirtualHost { domains: vec!["*".to_owned()], routes, ..Default::default() }];
-    let routing = route::RouteConfiguration { virtual_hosts, ..Default::default() };
-    let router = Some(connection::http_filter::ConfigType::TypedConfig(pack(ROUTER, &())));
-    let manager = connection::HttpConnectionManager {
-        route_specifier: Some(connection::http_connection_manager::RouteSpecifier::RouteConfig(routing)),
-        http_filters: vec![connection::HttpFilter { name: "router".into(), config_type: router, ..Default::default() }],
-        ..Default::default()
-    };
-    let api_listener = Some(ApiListener { api_listener: Some(pack(CONNECTION_MANAGER, &manager)) });
-    pack(LISTENER, &Listener { name: name.to_owned(), api_listener, ..Default::default() })
+    let mut router = connection::HttpFilter::default();
+    router.name = "router".to_owned();
+    router.config_type = Some(connection::http_filter::ConfigType::TypedConfig(pack(ROUTER, &())));
+
+    let mut manager = connection::HttpConnectionManager::default();
+    manager.route_specifier = Some(connection::http_connection_manager::RouteSpecifier::RouteConfig(routes_to(name)));
+    manager.http_filters = vec![router];
+
+    let mut listener = Listener::default();
+    listener.name = name.to_owned();
+    listener.api_listener.get_or_insert_default().api_listener = Some(pack(CONNECTION_MANAGER, &manager));
+    pack(LISTENER, &listener)
+}
+
+/// Returns the configuration that routes every host and path to one cluster.
+fn routes_to(cluster: &str) -> route::RouteConfiguration {
+    let mut action = route::RouteAction::default();
+    action.cluster_specifier = Some(route::route_action::ClusterSpecifier::Cluster(cluster.to_owned()));
+
+    let mut any_path = route::Route::default();
+    let empty_prefix = route::route_match::PathSpecifier::Prefix(String::new());
+    any_path.r#match.get_or_insert_default().path_specifier = Some(empty_prefix);
+    any_path.action = Some(route::route::Action::Route(action));
+
+    let mut any_host = route::VirtualHost::default();
+    any_host.domains = vec!["*".to_owned()];
+    any_host.routes = vec![any_path];
+
+    let mut routing = route::RouteConfiguration::default();
+    routing.virtual_hosts = vec![any_host];
+    routing
 }
 
 /// Returns a cluster whose endpoints are the assignment of the same name.
 pub(crate) fn cluster(name: &str) -> Any {
-    let same_stream = Some(base::config_source::ConfigSourceSpecifier::Ads(Default::default()));
-    let eds_config = Some(base::ConfigSource { config_source_specifier: same_stream, ..Default::default() });
+    let mut same_stream = base::ConfigSource::default();
+    same_stream.config_source_specifier = Some(base::config_source::ConfigSourceSpecifier::Ads(Default::default()));
     let kind = cluster::cluster::ClusterDiscoveryType::Type(cluster::cluster::DiscoveryType::Eds.into());
-    let cluster = cluster::Cluster {
-        name: name.to_owned(),
-        cluster_discovery_type: Some(kind),
-        eds_cluster_config: Some(cluster::cluster::EdsClusterConfig { eds_config, ..Default::default() }),
-        ..Default::default()
-    };
+
+    let mut cluster = cluster::Cluster::default();
+    cluster.name = name.to_owned();
+    cluster.cluster_discovery_type = Some(kind);
+    cluster.eds_cluster_config.get_or_insert_default().eds_config = Some(same_stream);
     pack(CLUSTER, &cluster)
 }
 
@@ -74,7 +84,8 @@ pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> A
         }
     }
 
-    let mut assignment = endpoint::ClusterLoadAssignment { cluster_name: name.to_owned(), ..Default::default() };
+    let mut assignment = endpoint::ClusterLoadAssignment::default();
+    assignment.cluster_name = name.to_owned();
     let mut priority = 0;
     let mut seen = HashSet::new();
     for ((.., position), mut endpoints) in ranked {
@@ -95,14 +106,22 @@ fn localities(region: &str, priority: u32, endpoints: &[&ServiceEndpoint]) -> Ve
     for it in endpoints {
         groups.entry((it.zone.as_str(), u32::from(it.weight), it.rank)).or_default().push(to_lb_endpoint(it));
     }
-    let to_locality = |((zone, weight, rank), lb_endpoints): ((&str, u32, _), Vec<_>)| endpoint::LocalityLbEndpoints {
-        locality: Some(base::Locality { region: region.into(), zone: zone.into(), sub_zone: sub_zone(weight, rank) }),
-        load_balancing_weight: Some(UInt32Value { value: weight * lb_endpoints.len() as u32 }),
-        lb_endpoints,
-        priority,
-        ..Default::default()
-    };
-    groups.into_iter().map(to_locality).collect()
+
+    let mut localities = Vec::new();
+    for ((zone, weight, rank), lb_endpoints) in groups {
+        let mut locality = base::Locality::default();
+        locality.region = region.to_owned();
+        locality.zone = zone.to_owned();
+        locality.sub_zone = sub_zone(weight, rank);
+
+        let mut group = endpoint::LocalityLbEndpoints::default();
+        group.locality = Some(locality);
+        group.load_balancing_weight.get_or_insert_default().value = weight * lb_endpoints.len() as u32;
+        group.lb_endpoints = lb_endpoints;
+        group.priority = priority;
+        localities.push(group);
+    }
+    localities
 }
 
 /// Names a locality within its zone. gRPC recognizes a priority in an update by its localities, so no two may share one.
@@ -114,16 +133,24 @@ fn sub_zone(weight: u32, rank: InstanceRank) -> String {
 }
 
 fn to_lb_endpoint(it: &ServiceEndpoint) -> endpoint::LbEndpoint {
-    let port_specifier = Some(base::socket_address::PortSpecifier::PortValue(it.address.port().into()));
-    let socket = base::SocketAddress { address: it.address.ip().to_string(), port_specifier, ..Default::default() };
-    let address = Some(base::Address { address: Some(base::address::Address::SocketAddress(socket)) });
-    let host = endpoint::lb_endpoint::HostIdentifier::Endpoint(endpoint::Endpoint { address, ..Default::default() });
-    let load_balancing_weight = Some(UInt32Value { value: it.weight.into() });
-    endpoint::LbEndpoint { host_identifier: Some(host), load_balancing_weight, ..Default::default() }
+    let mut socket = base::SocketAddress::default();
+    socket.address = it.address.ip().to_string();
+    socket.port_specifier = Some(base::socket_address::PortSpecifier::PortValue(it.address.port().into()));
+
+    let mut host = endpoint::Endpoint::default();
+    host.address.get_or_insert_default().address = Some(base::address::Address::SocketAddress(socket));
+
+    let mut weighted = endpoint::LbEndpoint::default();
+    weighted.host_identifier = Some(endpoint::lb_endpoint::HostIdentifier::Endpoint(host));
+    weighted.load_balancing_weight.get_or_insert_default().value = it.weight.into();
+    weighted
 }
 
 fn pack(type_url: &str, message: &impl Message) -> Any {
-    Any { type_url: type_url.to_owned(), value: message.encode_to_vec() }
+    let mut packed = Any::default();
+    packed.type_url = type_url.to_owned();
+    packed.value = message.encode_to_vec();
+    packed
 }
 
 #[cfg(test)]

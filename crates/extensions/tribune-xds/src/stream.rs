@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use envoy_types::pb::envoy::service::discovery::v3::{DiscoveryResponse, ResourceError, ResourceName};
+use envoy_types::pb::envoy::service::discovery::v3::{DiscoveryResponse, ResourceError};
 use envoy_types::pb::google::protobuf::Any;
 use envoy_types::pb::google::rpc;
 use futures::StreamExt as _;
@@ -129,12 +129,12 @@ impl AdsStream {
             if let Some(denial) = self.denial_of_all() {
                 return Err(Status::permission_denied(denial));
             }
-            if let Some(response) = self.due_response() {
+            if let Some(mut response) = self.due_response() {
                 metrics::counter!("tribune.xds.responses").increment(1);
                 self.nonce += 1;
-                let version_info = self.nonce.to_string();
-                let nonce = self.nonce.to_string();
-                return Ok(Some(DiscoveryResponse { version_info, nonce, ..response }));
+                response.version_info = self.nonce.to_string();
+                response.nonce = self.nonce.to_string();
+                return Ok(Some(response));
             }
 
             let request = {
@@ -286,7 +286,7 @@ impl AdsStream {
         let type_url = if self.due.remove(CLUSTER) { Some(CLUSTER.to_owned()) } else { self.due.pop_first() };
         let Some(type_url) = type_url else { return self.due_assignments() };
         let Some((&known, (names, _))) = self.subscribed.get_key_value(type_url.as_str()) else {
-            return Some(DiscoveryResponse { type_url, ..Default::default() });
+            return Some(response_with(type_url, Vec::new()));
         };
 
         let listed = services.iter().flat_map(|update| &update.set.services).map(|name| name.as_str());
@@ -304,7 +304,7 @@ impl AdsStream {
 
         self.last_names.insert(known, names.first().copied().unwrap_or_default().to_owned());
         let build = if known == CLUSTER { resources::cluster } else { resources::listener };
-        Some(DiscoveryResponse { type_url, resources: names.into_iter().map(build).collect(), ..Default::default() })
+        Some(response_with(type_url, names.into_iter().map(build).collect()))
     }
 
     /// Unlike the other types, assignments that have not changed may be omitted.
@@ -343,8 +343,9 @@ impl AdsStream {
         if changed.is_empty() && resource_errors.is_empty() {
             return None;
         }
-        let type_url = ASSIGNMENT.to_owned();
-        Some(DiscoveryResponse { type_url, resources: changed, resource_errors, ..Default::default() })
+        let mut response = response_with(ASSIGNMENT.to_owned(), changed);
+        response.resource_errors = resource_errors;
+        Some(response)
     }
 
     fn report_rejection(&mut self, type_url: &str, message: &str) {
@@ -382,10 +383,22 @@ impl AdsSubscription {
     }
 }
 
+fn response_with(type_url: String, resources: Vec<Any>) -> DiscoveryResponse {
+    let mut response = DiscoveryResponse::default();
+    response.type_url = type_url;
+    response.resources = resources;
+    response
+}
+
 fn denied_resource(name: &str, denial: &str) -> ResourceError {
-    let name = ResourceName { name: name.to_owned(), dynamic_parameter_constraints: None };
-    let status = rpc::Status { code: Code::PermissionDenied as i32, message: denial.to_owned(), details: Vec::new() };
-    ResourceError { resource_name: Some(name), error_detail: Some(status) }
+    let mut status = rpc::Status::default();
+    status.code = Code::PermissionDenied as i32;
+    status.message = denial.to_owned();
+
+    let mut error = ResourceError::default();
+    error.resource_name.get_or_insert_default().name = name.to_owned();
+    error.error_detail = Some(status);
+    error
 }
 
 fn check_length(subject: &str, text: &str) -> Result<(), Status> {

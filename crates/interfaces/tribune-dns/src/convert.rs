@@ -37,9 +37,7 @@ pub(crate) fn to_hickory_record(record: &DnsRecord, question: &Name) -> Result<R
         RecordData::Srv { priority, weight, port, target } => {
             RData::SRV(SRV::new(*priority, *weight, *port, to_hickory_name(target)?))
         }
-        // A TXT record must have at least one string.
-        RecordData::Txt(text) if text.is_empty() => RData::TXT(TXT::new(vec![String::new()])),
-        RecordData::Txt(text) => RData::TXT(TXT::from_bytes(text.as_bytes().chunks(TXT_STRING_BYTES_MAX).collect())),
+        RecordData::Txt(text) => RData::TXT(to_hickory_txt(text)?),
         RecordData::Soa(soa) => RData::SOA(SOA::new(
             to_hickory_name(&soa.primary)?,
             to_hickory_name(&soa.mailbox)?,
@@ -51,6 +49,15 @@ pub(crate) fn to_hickory_record(record: &DnsRecord, question: &Name) -> Result<R
         )),
     };
     Ok(Record::from_rdata(owner, record.ttl, data))
+}
+
+fn to_hickory_txt(text: &str) -> Result<TXT, ProtoError> {
+    let mut strings: Vec<&[u8]> = text.as_bytes().chunks(TXT_STRING_BYTES_MAX).collect();
+    // A TXT record must have at least one string.
+    if strings.is_empty() {
+        strings.push(b"");
+    }
+    TXT::try_new(strings.into_iter()).map_err(|error| ProtoError::from(error.to_string()))
 }
 
 /// Returns the size of a record without name compression, which no encoding of it exceeds.

@@ -79,7 +79,7 @@ impl ResponseRateLimiter {
         let counter = &self.counters[self.hash.hash_one(network) as usize % COUNTERS];
         let count = |word: u64| if word >> 32 == u64::from(now) { word & 0xffff_ffff } else { 0 };
         let next = |word: u64| Some(u64::from(now) << 32 | (count(word) + 1).min(0xffff_ffff));
-        let before = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).unwrap_or_else(|same| same);
+        let before = counter.try_update(Ordering::Relaxed, Ordering::Relaxed, next).unwrap_or_else(|same| same);
         let beyond = count(before).saturating_sub(u64::from(limit.answers_per_second) - 1);
         match beyond {
             0 => RateVerdict::Send,

@@ -161,7 +161,7 @@ impl ServiceClients {
     fn evict_deregistered(&self, now: Timestamp) {
         let is_old = |at| now.duration_since(at) >= DEREGISTERED_RETENTION;
         let claim = |at| is_old(Timestamp(at)).then_some(now.0);
-        if self.evicted_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_err() {
+        if self.evicted_at.try_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_err() {
             return;
         }
 

@@ -183,7 +183,7 @@ fn first_chunk(bytes: &[u8]) -> &[u8] {
 }
 
 fn common_prefix(one: &[u8], other: &[u8]) -> usize {
-    let blocks = one.chunks_exact(BLOCK_BYTES).zip(other.chunks_exact(BLOCK_BYTES));
+    let blocks = one.as_chunks::<BLOCK_BYTES>().0.iter().zip(other.as_chunks::<BLOCK_BYTES>().0);
     let equal = BLOCK_BYTES * blocks.take_while(|(one, other)| one == other).count();
     equal + one[equal..].iter().zip(&other[equal..]).take_while(|(one, other)| one == other).count()
 }

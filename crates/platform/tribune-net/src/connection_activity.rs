@@ -125,7 +125,7 @@ impl ConnectionActivity {
     /// Counts a write as running. Returns `false` if the connection has been evicted.
     pub(crate) fn begin_write(&self) -> bool {
         // `EVICTED` cannot be incremented.
-        self.running_writes.fetch_update(SeqCst, SeqCst, |count| count.checked_add(1)).is_ok()
+        self.running_writes.try_update(SeqCst, SeqCst, |count| count.checked_add(1)).is_ok()
     }
 
     /// Stops counting a write that waits for its body.

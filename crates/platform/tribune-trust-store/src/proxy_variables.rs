@@ -51,7 +51,7 @@ impl ProxyVariables {
     pub fn proxy_for(&self, url: &str) -> Option<&str> {
         let uri: Uri = url.parse().ok()?;
         let proxy = if uri.scheme() == Some(&Scheme::HTTPS) { &self.https } else { &self.http };
-        Matcher::builder().all(proxy).no(&self.direct).build().intercept(&uri)?;
+        Matcher::builder().all(proxy).no(&self.direct).build_lossy().intercept(&uri)?;
         Some(proxy)
     }
 

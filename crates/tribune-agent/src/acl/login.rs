@@ -78,7 +78,7 @@ impl AgentLogin {
             Ok(LoginRequest { auth_method: login.method.clone(), bearer_token: token.trim().to_owned(), meta })
         };
         let on_token = |secret: &str| self.tokens.set_login_token(TokenSecret::new(secret));
-        Ok(client.stay_logged_in(credential, on_token).await)
+        client.stay_logged_in(credential, on_token).await
     }
 
     /// Returns the contents of the CA files. One that cannot be read is empty, which the client rejects.

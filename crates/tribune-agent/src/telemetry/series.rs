@@ -197,6 +197,6 @@ impl AtomicFloat {
     fn update(&self, change: impl Fn(f64) -> f64) {
         let next = |bits| Some(change(f64::from_bits(bits)).to_bits());
         // The closure always returns `Some`, so the update cannot fail.
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 }

@@ -94,7 +94,7 @@ fn create(arguments: &InviteArguments) -> CommandResult {
         connection.send("Error creating invitation", async |client| client.create_invitation(&request).await)?;
     let mut result = serde_json::to_value(&created)?;
     result["Changed"] = true.into();
-    arguments.format.print(&result, |_| format!("{}\n", created.code))?;
+    arguments.format.write(&result, |_| format!("{}\n", created.code))?;
     eprint!("{}", next_steps(&created));
     Ok(ExitCode::SUCCESS)
 }

@@ -91,7 +91,7 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         query = query.datacenter(name);
     }
     let pools = arguments.connection.query("error", query)?;
-    arguments.format.print(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())?;
+    arguments.format.write(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())?;
     if let Some(pool) = pools.iter().find(|pool| !pool.messages.is_empty()) {
         let members: Vec<&str> = pool.messages.keys().map(String::as_str).collect();
         return end_incomplete(format!(

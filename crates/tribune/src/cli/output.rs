@@ -65,8 +65,13 @@ impl OutputFormat {
     }
 
     /// Prints `value` as JSON, or as the text that `to_text` returns for it.
+    pub(super) fn write<T: Serialize>(&self, value: &T, to_text: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
+        if self.is_json() { print(indent_json(&serde_json::to_string(value)?)) } else { print(to_text(value)) }
+    }
+
+    /// Like [`Self::write`], as the last step of a command that has succeeded.
     pub(super) fn print<T: Serialize>(&self, value: &T, to_text: impl FnOnce(&T) -> String) -> CommandResult {
-        if self.is_json() { succeed_with_json(value) } else { succeed_with(to_text(value)) }
+        self.write(value, to_text).map(|()| ExitCode::SUCCESS)
     }
 }
 

@@ -15,9 +15,7 @@ use tribune_core::takeover::ActiveRegistry;
 
 use super::connection::{ConnectionArguments, block_on};
 use super::conversion::format_conversion;
-use super::output::{
-    CommandResult, OutputFormat, error_text, print, replace_controls, request_failed, succeed_with_json,
-};
+use super::output::{CommandResult, OutputFormat, error_text, print, replace_controls, request_failed};
 use crate::columns::wrap_text;
 use crate::signals::HandledSignals;
 
@@ -220,11 +218,7 @@ async fn wait_until_resumed(client: &Client) -> anyhow::Result<ActiveRegistry> {
 }
 
 fn print_job(job: &TakeoverJob, action: TakeoverAction, format: &OutputFormat) -> anyhow::Result<()> {
-    if format.is_json() {
-        succeed_with_json(job)?;
-    } else {
-        print(describe_job(job, action))?;
-    }
+    format.write(job, |job| describe_job(job, action))?;
     Ok(())
 }
 

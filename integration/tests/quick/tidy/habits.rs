@@ -149,7 +149,7 @@ impl Visit<'_> for BranchCounter {
     }
 
     fn visit_arm(&mut self, arm: &syn::Arm) {
-        self.branches += usize::from(arm.guard.is_some());
+        self.branches += usize::from(matches!(arm.pat, syn::Pat::Guard(_)));
         visit::visit_arm(self, arm);
     }
 

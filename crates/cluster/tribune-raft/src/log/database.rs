@@ -119,7 +119,7 @@ macro_rules! from_redb {
     )*};
 }
 
-from_redb!(DatabaseError, TransactionError, TableError, StorageError, CommitError, SetDurabilityError);
+from_redb!(BackendError, DatabaseError, TransactionError, TableError, StorageError, CommitError, SetDurabilityError);
 
 /// The log's database.
 #[derive(Debug)]
@@ -230,7 +230,7 @@ impl LogDatabase {
 
     /// Compacts the file to free disk space. Takes as long as rewriting the whole log.
     pub(super) fn compact(&self) -> Result<(), redb::CompactionError> {
-        self.database.write().compact().map(drop)
+        self.database.write().compact(redb::CompactionMode::Balanced).map(drop)
     }
 
     /// Writes all jobs atomically and in order, and removes at most `purged_max` entries up to `purge`. On an error

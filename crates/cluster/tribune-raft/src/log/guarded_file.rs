@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// Time between two attempts to write to a full disk.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,8 +77,9 @@ impl GuardedFile {
         self.0.deferred.lock().as_mut().map(|deferred| deferred.push(operation())).is_some()
     }
 
-    fn retry_while_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let is_retried = |error: &io::Error| {
+    fn retry_while_full(&self, write: impl Fn() -> Result<(), BackendError>) -> Result<(), BackendError> {
+        let is_retried = |error: &BackendError| {
+            let BackendError::Io(error) = error else { return false };
             matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) && self.waits_for_space()
         };
         let mut outcome = write();
@@ -93,7 +94,7 @@ impl GuardedFile {
 }
 
 impl StorageBackend for GuardedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         let deferred = self.0.deferred.lock();
         Ok(deferred.iter().flatten().fold(self.0.file.len()?, |length, operation| match operation {
             DeferredOperation::Write { offset, data } => length.max(offset + data.len() as u64),
@@ -102,13 +103,13 @@ impl StorageBackend for GuardedFile {
         }))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if self.0.deferred.lock().as_ref().is_none_or(Vec::is_empty) {
             return self.0.file.read(offset, out);
         }
         let end = offset + out.len() as u64;
         if end > self.len()? {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(BackendError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
 
         // Where a position in the file falls in `out`.
@@ -134,18 +135,18 @@ impl StorageBackend for GuardedFile {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         if self.defer(|| DeferredOperation::SetLength(length)) {
             return Ok(());
         }
         self.retry_while_full(|| self.0.file.set_len(length))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.defer(|| DeferredOperation::Sync) { Ok(()) } else { self.0.file.sync_data() }
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if self.defer(|| DeferredOperation::Write { offset, data: data.to_vec() }) {
             return Ok(());
         }

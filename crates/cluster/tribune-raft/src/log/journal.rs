@@ -118,7 +118,7 @@ impl Journal {
         for (page, offset) in content.chunks(PAGE_BYTES).zip((0..).step_by(PAGE_BYTES)) {
             self.file.write(offset, page)?;
         }
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 
     /// Writes a record durably. Returns `false` if it does not fit.
@@ -159,7 +159,7 @@ impl Journal {
         self.end = 1;
         self.unstored = JournalRecord::default();
         self.file.write(0, &encode_header(&self.header)?)?;
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 }
 

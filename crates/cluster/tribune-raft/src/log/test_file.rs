@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// Clones refer to the same file.
 #[derive(Debug, Clone, Default)]
@@ -47,26 +47,27 @@ impl TestFile {
 }
 
 impl StorageBackend for TestFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().content.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.0.lock();
         let offset = offset as usize;
-        out.copy_from_slice(state.content.get(offset..offset + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let range = state.content.get(offset..offset + out.len());
+        out.copy_from_slice(range.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.modify(|content| content.resize(length as usize, 0))
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(self.modify(|content| content.resize(length as usize, 0))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.modify(|content| content[offset as usize..][..data.len()].copy_from_slice(data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.modify(|content| content[offset as usize..][..data.len()].copy_from_slice(data))?)
     }
 }

@@ -85,7 +85,7 @@ impl StoredConfig {
 
     /// Returns the MD5 that clients compare, in lowercase hex, or an empty string if there is no content.
     pub(crate) fn md5(&self) -> String {
-        if self.text.is_empty() { String::new() } else { format!("{:x}", Md5::digest(&self.text)) }
+        if self.text.is_empty() { String::new() } else { hex::encode(Md5::digest(&self.text)) }
     }
 }
 

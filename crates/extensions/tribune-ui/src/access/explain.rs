@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use http::Method;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use tribune_api::acl::{AclExplanation, AclRuleSource, TokenEntry};
 
@@ -29,7 +29,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-fn explain_form(request: &PageRequest, tokens: &[TokenEntry]) -> Markup {
+fn explain_form(request: &PageRequest, tokens: &[TokenEntry]) -> Html {
     let option = |name, value: &str, label: &str| html! { option value=(value) selected[request.query.get(name) == Some(value)] { (label) } };
     html! {
         form.panel.padded.question {
@@ -45,7 +45,7 @@ fn explain_form(request: &PageRequest, tokens: &[TokenEntry]) -> Markup {
     }
 }
 
-async fn explanation(request: &PageRequest) -> Result<Markup, ApiFailure> {
+async fn explanation(request: &PageRequest) -> Result<Html, ApiFailure> {
     let get = |name| request.query.get(name).unwrap_or_default();
     let mut body = json!({"Resource": get("resource"), "Access": get("access"), "Segment": get("name")});
     if !get("accessor").is_empty() {

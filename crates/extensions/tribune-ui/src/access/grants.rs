@@ -1,6 +1,6 @@
 //! The sources of a token's or role's permissions: policies, roles, identities and templated policies.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::QueryParameters;
 use tribune_api::acl::{
     AclLink, GrantsEntry, NodeIdentityBody, ServiceIdentityBody, TemplatedPolicyEntry, TemplatedPolicyVariables,
@@ -48,7 +48,7 @@ pub(super) fn from_form(request: &PageRequest, fields: &QueryParameters) -> Gran
 }
 
 /// Renders the inputs. This cannot fail, because the page may hold the only copy of an edit.
-pub(super) async fn form_fields(grants: &GrantsEntry, request: &PageRequest, with_roles: bool) -> Markup {
+pub(super) async fn form_fields(grants: &GrantsEntry, request: &PageRequest, with_roles: bool) -> Html {
     let policies = read(request, ApiTarget::new("/v1/acl/policies")).await;
     let roles = if with_roles { read(request, ApiTarget::new("/v1/acl/roles")).await } else { Ok(Vec::new()) };
     html! {
@@ -88,7 +88,7 @@ pub(super) fn lines(grants: &GrantsEntry, named: &[AclLink]) -> Vec<String> {
 }
 
 /// Renders the inputs, with a checkbox for each of `policies` and `roles`.
-fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Markup {
+fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Html {
     let boxes = |legend: &str, name: &str, all: &[AclLink], chosen: &[AclLink]| {
         html! { @if !all.is_empty() { fieldset { legend { (legend) } div.boxes { @for link in all {
             label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
@@ -119,7 +119,7 @@ fn identities(grants: &GrantsEntry) -> [Vec<String>; 3] {
 }
 
 /// Renders each grant with its kind.
-pub(super) fn list(grants: &GrantsEntry, request: &PageRequest) -> Markup {
+pub(super) fn list(grants: &GrantsEntry, request: &PageRequest) -> Html {
     let links = grants
         .policies
         .iter()

@@ -1,7 +1,7 @@
 //! A policy in the editor. Its review shows the diff, the linter's warnings, and the tokens that the change affects.
 
 use http::{Method, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::json;
 use tribune_api::acl::PolicyEntry;
@@ -96,7 +96,7 @@ impl EditDraft for PolicyDraft {
         json!(self.entry()).to_string().into_bytes()
     }
 
-    async fn fields(&self, _: &PageRequest, _: EditStep) -> Markup {
+    async fn fields(&self, _: &PageRequest, _: EditStep) -> Html {
         let placeholder = r#"service_prefix "" { policy = "read" }"#;
         let area = TextArea { name: "rules", label: "Rules", placeholder, rows: 14, has_focus: false };
         html! {
@@ -107,7 +107,7 @@ impl EditDraft for PolicyDraft {
         }
     }
 
-    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure> {
+    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Html, ApiFailure> {
         let path = write_path(request, "policy", stored.is_some()).parameter("dry-run", "");
         let body = json!(self.entry());
         let changes: Vec<TokenRightsChange> = request.api.send_json(Method::PUT, path.clone(), &body).await?;
@@ -137,13 +137,13 @@ impl EditDraft for PolicyDraft {
         editor_links(request, "policies")
     }
 
-    fn page(&self, request: &PageRequest, _: EditStep, form: Markup) -> Content {
+    fn page(&self, request: &PageRequest, _: EditStep, form: Html) -> Content {
         let title = if request.name() == NEW { "Create a policy".to_owned() } else { format!("Edit {}", self.name) };
         object_page(request, "policies", &title, html! {}, form)
     }
 }
 
-fn rights_table(changes: &[TokenRightsChange]) -> Markup {
+fn rights_table(changes: &[TokenRightsChange]) -> Html {
     let list = |permissions: &[String]| html! { ul { @for it in permissions { li { (permission_text(it)) } } } };
     let mut permissions = changes.iter().flat_map(|change| change.gained.iter().chain(&change.lost));
     html! {

@@ -1,6 +1,6 @@
 //! A role in the editor. Its form shows every grant, so a change is reviewed only if it conflicts with someone else's.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use tribune_api::acl::{AclLink, RoleEntry};
 
@@ -55,7 +55,7 @@ impl EditDraft for RoleDraft {
         json!([self.0.name, self.0.description, grants::lines(&self.0.grants, &[])]).to_string().into_bytes()
     }
 
-    async fn fields(&self, request: &PageRequest, step: EditStep) -> Markup {
+    async fn fields(&self, request: &PageRequest, step: EditStep) -> Html {
         let Self(role) = self;
         html! {
             label { "Name" input name="name" value=(role.name) required autofocus[step == EditStep::Edit] spellcheck="false"; }
@@ -64,7 +64,7 @@ impl EditDraft for RoleDraft {
         }
     }
 
-    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure> {
+    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Html, ApiFailure> {
         let policies: Vec<AclLink> = read(request, ApiTarget::new("/v1/acl/policies")).await?;
         Ok(difference(&stored.map(|stored| stored.text(&policies)).unwrap_or_default(), &self.text(&policies)))
     }
@@ -79,7 +79,7 @@ impl EditDraft for RoleDraft {
         editor_links(request, "roles")
     }
 
-    fn page(&self, request: &PageRequest, _: EditStep, form: Markup) -> Content {
+    fn page(&self, request: &PageRequest, _: EditStep, form: Html) -> Content {
         let title = if request.name() == NEW { "Create a role".to_owned() } else { format!("Edit {}", self.0.name) };
         object_page(request, "roles", &title, html! {}, form)
     }

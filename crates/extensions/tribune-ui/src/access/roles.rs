@@ -1,7 +1,7 @@
 //! The list of roles, and a role's page.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::acl::RoleEntry;
 
 use super::role_draft::RoleDraft;
@@ -31,13 +31,13 @@ pub(super) async fn list(request: PageRequest) -> Response {
 }
 
 /// Renders the roles that link to a policy. They are not paginated, because the page's parameter belongs to its tokens.
-pub(super) async fn with_policy(request: &PageRequest, id: &str) -> Result<Markup, ApiFailure> {
+pub(super) async fn with_policy(request: &PageRequest, id: &str) -> Result<Html, ApiFailure> {
     let roles: Vec<RoleEntry> = read(request, ApiTarget::new("/v1/acl/roles").parameter("policy", id)).await?;
     let body = html! { @if roles.is_empty() { p.note { "No role links to it." } } @else { (table(request, &roles)) } };
     Ok(panel("Roles", html! {}, body))
 }
 
-fn table(request: &PageRequest, roles: &[RoleEntry]) -> Markup {
+fn table(request: &PageRequest, roles: &[RoleEntry]) -> Html {
     html! {
         table.list.stacked {
             thead { tr { th { "Role" } th { "Description" } th { "Permissions from" } } }

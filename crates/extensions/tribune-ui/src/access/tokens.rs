@@ -5,7 +5,7 @@ use aws_lc_rs::rand::{SystemRandom, generate};
 use axum::response::Response;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use tracing::debug;
 use tribune_api::QueryParameters;
@@ -35,7 +35,7 @@ pub(super) fn display_name(token: &TokenEntry) -> &str {
     if token.description.is_empty() { &token.accessor_id } else { &token.description }
 }
 
-fn expiry(token: &TokenEntry, now: Timestamp) -> Markup {
+fn expiry(token: &TokenEntry, now: Timestamp) -> Html {
     let end: Option<Timestamp> = token.expiration_time.as_deref().and_then(|time| time.parse().ok());
     html! {
         @if let Some(end) = end { span title=(end) { "in " (format_duration(elapsed(now, end), TwoUnits)) } }
@@ -47,7 +47,7 @@ fn scope(token: &TokenEntry) -> &'static str {
     if token.local { "This datacenter" } else { "Global" }
 }
 
-fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Markup {
+fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Html {
     let token = &expanded.token;
     let details = html! {
         div.padded { dl.pairs {
@@ -68,7 +68,7 @@ fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Markup {
 }
 
 /// Renders the tokens that match an API filter, such as `policy=ID`.
-pub(super) async fn users(request: &PageRequest, filter: &str, id: &str) -> Result<Markup, ApiFailure> {
+pub(super) async fn users(request: &PageRequest, filter: &str, id: &str) -> Result<Html, ApiFailure> {
     let tokens: Vec<TokenEntry> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
     let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(request, tokens)) } };
     Ok(panel("Tokens", html! {}, body))
@@ -93,7 +93,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-fn table(request: &PageRequest, mut tokens: Vec<TokenEntry>) -> Markup {
+fn table(request: &PageRequest, mut tokens: Vec<TokenEntry>) -> Html {
     tokens.sort_by_cached_key(|token| display_name(token).to_lowercase());
     let pages = Pages::of(request, tokens.len(), PAGE_LINES);
     html! {
@@ -191,7 +191,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
 }
 
 /// Explains why the user's own token cannot be deleted. The API refuses that, so that nobody locks themselves out.
-fn own_deletion(request: &PageRequest) -> Markup {
+fn own_deletion(request: &PageRequest) -> Html {
     html! {
         (editor::warning(html! { strong { "This is your own token. " } "To delete it, log in with another one." }))
         div.buttons { a.button href=(request.login_link()) { "Log in with another token" } (cancel_button("delete")) }
@@ -202,7 +202,7 @@ async fn form(
     request: &PageRequest,
     token: &TokenEntry,
     submitted: &QueryParameters,
-    notice: Markup,
+    notice: Html,
 ) -> Result<Content, ApiFailure> {
     let is_new = request.name() == NEW;
     let lifetime = field(submitted, "lifetime");
@@ -281,12 +281,12 @@ async fn keep_edit(request: &PageRequest, fields: &QueryParameters, failure: &Ap
     respond(request, form(request, &token, fields, notice).await).await
 }
 
-fn failure_notice(text: &str) -> Markup {
+fn failure_notice(text: &str) -> Html {
     html! { p.notice.bad role="alert" { (Condition::Critical.sign()) (text) } }
 }
 
 /// Renders what saving would change, which includes granting again what someone else has just revoked.
-async fn changes(request: &PageRequest, current: &TokenEntry, edited: &TokenEntry) -> Markup {
+async fn changes(request: &PageRequest, current: &TokenEntry, edited: &TokenEntry) -> Html {
     let mut named: Vec<AclLink> = Vec::new();
     for list in ["/v1/acl/policies", "/v1/acl/roles"] {
         named.extend(read::<Vec<AclLink>>(request, ApiTarget::new(list)).await.unwrap_or_default());

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::QueryParameters;
 
 use super::line_ending::LineEnding;
@@ -57,7 +57,7 @@ impl TextDraft {
     }
 
     /// Renders the text area and the choice of the line ending. `more` are further inputs for the row below the text.
-    pub(crate) fn fields(&self, area: &TextArea, more: Markup) -> Markup {
+    pub(crate) fn fields(&self, area: &TextArea, more: Html) -> Html {
         let text = as_text(&self.bytes);
         let is_mixed = self.line_ending == LineEnding::Mixed;
         html! {

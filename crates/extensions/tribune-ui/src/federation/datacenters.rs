@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 use tribune_api::federation::{DatacenterBody, DatacenterState};
@@ -47,13 +47,13 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 }
 
 /// Renders a link's state with the time for which it has lasted.
-pub(crate) fn link_state(link: &DatacenterBody, now: Timestamp) -> Markup {
+pub(crate) fn link_state(link: &DatacenterBody, now: Timestamp) -> Html {
     let since = if link.is_local() { None } else { link.since.parse().ok() };
     html! { (link.state) @if let Some(since) = since { " for " (lasting(since, now)) } }
 }
 
 /// Renders the time until a certificate expires.
-pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
+pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Html {
     html! {
         @if end < now { span.bad { "expired " (lasting(end, now)) " ago" } } @else {
             span.warn[end.duration_since(now) < CERTIFICATE_VALIDITY_MIN] title=(end) { "in " (format_duration(elapsed(now, end), TwoUnits)) }
@@ -61,7 +61,7 @@ pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
     }
 }
 
-fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
+fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Html {
     let link = datacenter.link;
     let details = datacenter.link.details.as_ref();
     html! {

@@ -5,7 +5,7 @@
 
 use std::f64::consts::TAU;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::OneUnit;
 use tribune_api::duration_text::format_duration;
 use tribune_api::federation::{DatacenterBody, DatacenterState};
@@ -28,7 +28,7 @@ struct MapPoint(f64, f64);
 const CENTER: MapPoint = MapPoint(50.0, 50.0);
 
 /// Renders the map. The first datacenter is the agent's own.
-pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Markup {
+pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Html {
     let links: Vec<_> = datacenters.iter().map(|it| it.link).collect();
     let points = compute_positions(&links);
     let is_detailed = links.len() <= DETAILED_MAX;
@@ -84,7 +84,7 @@ fn percent(value: f64) -> String {
     format!("{value:.1}%")
 }
 
-fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -> Markup {
+fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -> Html {
     let class = match link.state {
         DatacenterState::Local | DatacenterState::Direct => "direct",
         DatacenterState::Relayed(_) => "relayed",
@@ -100,7 +100,7 @@ fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -
 }
 
 /// Renders a datacenter, with its labels on the side that faces away from the center.
-fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoint, is_detailed: bool) -> Markup {
+fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoint, is_detailed: bool) -> Html {
     const LINE_HEIGHT: i32 = 15;
     let link = datacenter.link;
     let condition = datacenter.condition();

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 
@@ -118,7 +118,7 @@ fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
     rows
 }
 
-fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status: bool) -> Markup {
+fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status: bool) -> Html {
     let count = |condition| rows.iter().filter(|row| row.condition() == condition).count();
     let instances: usize = rows.iter().flat_map(|row| row.current(columns)).map(|(_, counts)| counts.total()).sum();
     let cut_off = columns.iter().filter(|column| column.health.link.is_cut_off()).count();
@@ -140,7 +140,7 @@ fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status:
 }
 
 /// Names the datacenters that the totals leave out, so that a zero is not mistaken for good health everywhere.
-fn uncounted(datacenters: &[DatacenterHealth<'_>]) -> Markup {
+fn uncounted(datacenters: &[DatacenterHealth<'_>]) -> Html {
     let describe = |it: &DatacenterHealth<'_>| it.unknown_reason().map(|reason| format!("{} ({reason})", it.link.name));
     let names: Vec<_> = datacenters.iter().filter_map(describe).collect();
     html! {
@@ -148,7 +148,7 @@ fn uncounted(datacenters: &[DatacenterHealth<'_>]) -> Markup {
     }
 }
 
-fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'_>]) -> Markup {
+fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'_>]) -> Html {
     let is_compact = columns.len() > map::DETAILED_MAX;
     let mut link_bytes = 0;
     let mut link = |column: &MatrixColumn<'_>, name: &str, counts: StatusCounts| {
@@ -182,7 +182,7 @@ fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow
     }
 }
 
-fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
+fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Html {
     let health = column.health;
     let link = column.health.link;
     html! {
@@ -200,7 +200,7 @@ fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
     }
 }
 
-fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -> Markup {
+fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -> Html {
     let text = if counts.total() == 0 { "?".to_owned() } else { format!("{}/{}", counts.passing, counts.total()) };
     let class = if column.is_current && counts.total() > 0 { counts.condition().class() } else { "unknown" };
     html! { td.(class) { @if let Some(link) = link { a href=(link) { (text) } } @else { (text) } } }
@@ -208,7 +208,7 @@ fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -
 
 /// Lists the datacenters with an outage, and then the services that are down somewhere, each with the datacenters in
 /// which it is healthy.
-fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Markup {
+fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Html {
     let lost: Vec<_> = columns.iter().map(|column| column.health).filter(|it| it.outage().is_some()).collect();
     let down: Vec<_> = rows.iter().take_while(|row| row.condition() == Condition::Critical).collect();
     let datacenters_where = |row: &MatrixRow<'_>, is_selected: fn(StatusCounts) -> bool| {
@@ -236,7 +236,7 @@ fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColum
     html! { @if !lost.is_empty() || !down.is_empty() { (panel("Outages", html! {}, list)) } }
 }
 
-fn lost_datacenter(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
+fn lost_datacenter(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Html {
     let link = datacenter.link;
     html! {
         li data-key={ "datacenter " (link.name) } {

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::history::PastChangeKind;
 
 use super::{
@@ -85,7 +85,7 @@ impl HistoryDigest {
         digest
     }
 
-    pub(crate) fn render(&self, request: &PageRequest) -> Markup {
+    pub(crate) fn render(&self, request: &PageRequest) -> Html {
         html! {
             @if self.listed.is_empty() && self.repeated.is_empty() { p.note { "No recent changes are visible." } }
             @if !self.listed.is_empty() { (change_list(request, &self.listed)) }

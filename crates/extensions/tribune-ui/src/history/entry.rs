@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind, WithheldReason};
@@ -143,7 +143,7 @@ impl ChangeEntry {
     }
 
     /// Renders the diff of the value, or why there is none.
-    pub(crate) fn difference(&self) -> Markup {
+    pub(crate) fn difference(&self) -> Html {
         if let Some(reason) = &self.withheld {
             return html! { p.muted { "No diff: " (reason.describe()) "." } };
         }
@@ -160,7 +160,7 @@ impl ChangeEntry {
         }
     }
 
-    pub(super) fn sentence(&self, request: &PageRequest) -> Markup {
+    pub(super) fn sentence(&self, request: &PageRequest) -> Html {
         let node = || html! { a href=(request.link(&["nodes", &self.node])) { (self.node) } };
         match self.kind {
             PastChangeKind::Check => self.check_sentence(request),
@@ -226,14 +226,14 @@ impl ChangeEntry {
         }
     }
 
-    fn invitation_sentence(&self) -> Markup {
+    fn invitation_sentence(&self) -> Html {
         let described = self.value.as_deref().and_then(describe_invitation_change);
         let action = described.unwrap_or_else(|| self.action());
         let short_id = self.object_id.get(..8).unwrap_or(&self.object_id);
         html! { "Invitation " strong title=(self.object_id) { (short_id) } " was " (action) }
     }
 
-    fn object_sentence(&self, request: &PageRequest) -> Markup {
+    fn object_sentence(&self, request: &PageRequest) -> Html {
         let (label, section) = match self.object.as_str() {
             "token" => ("Token", Some("tokens")),
             "policy" => ("Policy", Some("policies")),
@@ -259,7 +259,7 @@ impl ChangeEntry {
         }
     }
 
-    fn check_sentence(&self, request: &PageRequest) -> Markup {
+    fn check_sentence(&self, request: &PageRequest) -> Html {
         let subject = self.subject(request);
         if self.is_maintenance() {
             let reason = maintenance_reason(&self.output);
@@ -290,7 +290,7 @@ impl ChangeEntry {
     }
 
     /// Links to the instance, or to the node for a node-level change.
-    fn subject(&self, request: &PageRequest) -> Markup {
+    fn subject(&self, request: &PageRequest) -> Html {
         html! {
             @if self.service.is_empty() {
                 a href=(request.link(&["nodes", &self.node])) { (self.node) }
@@ -302,7 +302,7 @@ impl ChangeEntry {
 }
 
 /// Renders who made a change: the token as a link to its other changes, and where the request came from.
-pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Markup {
+pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Html {
     let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
     let changes = with_parameters(&request.link(&["history"]), &[("author", accessor_id)]);
     html! {

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::history::{ChangeAction, PastChangeKind};
 
 use super::entry::{ChangeEntry, author};
@@ -109,7 +109,7 @@ impl HistoryLine {
         self.changes.iter().filter(|change| is_step(change)).nth(1).is_some()
     }
 
-    pub(super) fn render(&self, request: &PageRequest) -> Markup {
+    pub(super) fn render(&self, request: &PageRequest) -> Html {
         let first = &self.changes[0];
         html! {
             li data-key={ "change " (first.cursor) } {
@@ -148,7 +148,7 @@ impl HistoryLine {
     }
 
     /// Renders the newest changes of a deployment, and a link to the others.
-    fn steps(&self, request: &PageRequest) -> Markup {
+    fn steps(&self, request: &PageRequest) -> Html {
         let (omitted, shown) = self.changes.split_at(self.changes.len().saturating_sub(STEPS_SHOWN_MAX));
         html! {
             ol.steps { @for change in shown.iter().rev() { li { (clock(change)) " " (change.sentence(request)) } } }
@@ -161,14 +161,14 @@ impl HistoryLine {
     }
 
     /// Renders the first author, and says so if there are others.
-    fn authors(&self, request: &PageRequest) -> Markup {
+    fn authors(&self, request: &PageRequest) -> Html {
         let mut authors = self.changes.iter().filter_map(|change| change.author.as_ref());
         let Some(first) = authors.next() else { return html! {} };
         html! { div.by { (author(request, first)) @if authors.any(|it| it.accessor_id != first.accessor_id) { " and others" } } }
     }
 }
 
-pub(super) fn clock(change: &ChangeEntry) -> Markup {
+pub(super) fn clock(change: &ChangeEntry) -> Html {
     html! {
         span.clock title=[change.time.map(|time| time.strftime("%Y-%m-%d %H:%M:%S%.3f UTC"))] {
             @if let Some(time) = change.time { (time.strftime("%H:%M:%S")) }

@@ -1,6 +1,6 @@
 //! A key's changes with their authors and diffs, page by page, each with a button that undoes it.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::history::PastChangeKind;
 
 use crate::api::ApiFailure;
@@ -32,7 +32,7 @@ pub(super) fn section(
     name: &str,
     page: &Result<PastChanges, ApiFailure>,
     may_restore: bool,
-) -> Markup {
+) -> Html {
     let is_newest = requested_cursor(request).is_none();
     let older = page.as_ref().ok().and_then(|page| page.older.as_deref());
     let list = html! {
@@ -60,7 +60,7 @@ pub(super) fn section(
 }
 
 /// Renders a change with its author and diff, and a button that restores the value before it.
-fn line(request: &PageRequest, change: &ChangeEntry, may_restore: bool) -> Markup {
+fn line(request: &PageRequest, change: &ChangeEntry, may_restore: bool) -> Html {
     html! {
         li data-key={ "change " (change.cursor) } {
             header {

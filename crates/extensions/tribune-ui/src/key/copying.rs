@@ -5,7 +5,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::{KvPair, NACOS_ATTRIBUTES_SUFFIX};
 
 use super::lock::KeyLockHolder;
@@ -33,8 +33,8 @@ pub(super) fn form(
     entry: &KvPair,
     to: &str,
     holder: Option<&KeyLockHolder>,
-    cancel: &Markup,
-) -> Markup {
+    cancel: &Html,
+) -> Html {
     html! {
         form method="post" action=(request.link_below("kv-copy", &entry.key)) {
             (request.form_token.field())

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::KvPair;
 
 use super::lock::KeyLockHolder;
@@ -13,7 +13,7 @@ use crate::api::ApiFailure;
 use crate::page_request::{PageRequest, see_other};
 use crate::submitted_form::SubmittedForm;
 
-pub(super) fn form(request: &PageRequest, entry: &KvPair, holder: Option<&KeyLockHolder>, cancel: &Markup) -> Markup {
+pub(super) fn form(request: &PageRequest, entry: &KvPair, holder: Option<&KeyLockHolder>, cancel: &Html) -> Html {
     html! {
         form method="post" action=(request.link_below("kv-delete", &entry.key)) {
             (request.form_token.field())

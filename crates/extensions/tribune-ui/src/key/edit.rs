@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_TYPE};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 use tribune_api::kv::KvPair;
 use tribune_api::query_parameters::PercentEncoded;
@@ -106,7 +106,7 @@ impl EditDraft for KeyDraft {
         self.value.bytes.clone()
     }
 
-    async fn fields(&self, _: &PageRequest, step: EditStep) -> Markup {
+    async fn fields(&self, _: &PageRequest, step: EditStep) -> Html {
         let has_focus = step == EditStep::Edit;
         let area = TextArea { name: "value", label: "Value", placeholder: "", rows: 20, has_focus };
         html! {
@@ -115,7 +115,7 @@ impl EditDraft for KeyDraft {
         }
     }
 
-    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Markup, ApiFailure> {
+    async fn review(&self, request: &PageRequest, stored: Option<&Self>) -> Result<Html, ApiFailure> {
         let old = stored.map_or(&[][..], |stored| &stored.value.bytes);
         let new = &self.value.bytes;
         Ok(html! {
@@ -142,7 +142,7 @@ impl EditDraft for KeyDraft {
         EditorLinks { action: request.link_below("kv-save", name), back: super::name::link(request, name) }
     }
 
-    fn page(&self, request: &PageRequest, step: EditStep, form: Markup) -> Content {
+    fn page(&self, request: &PageRequest, step: EditStep, form: Html) -> Content {
         let name = request.name();
         let action = match step {
             EditStep::Edit => "Edit",

@@ -1,7 +1,7 @@
 //! The holder of a key's lock, and the warning before an action that ends the lock.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::KvPair;
 use tribune_api::session::SessionEntry;
 
@@ -29,7 +29,7 @@ impl KeyLockHolder {
     }
 
     /// Renders the notice on the key's page.
-    pub(super) fn notice(&self, request: &PageRequest, since: Option<Timestamp>) -> Markup {
+    pub(super) fn notice(&self, request: &PageRequest, since: Option<Timestamp>) -> Html {
         html! {
             p.notice role="note" {
                 strong { "Locked" }
@@ -40,7 +40,7 @@ impl KeyLockHolder {
     }
 
     /// Renders the warning in a form. `action` is the subject of a sentence, such as "Deleting".
-    pub(super) fn warning(&self, request: &PageRequest, action: &str) -> Markup {
+    pub(super) fn warning(&self, request: &PageRequest, action: &str) -> Html {
         html! {
             p.notice.warn role="alert" {
                 (Condition::Warning.sign()) strong { "This key is locked" } (self.identity(request)) ". "
@@ -49,7 +49,7 @@ impl KeyLockHolder {
         }
     }
 
-    fn identity(&self, request: &PageRequest) -> Markup {
+    fn identity(&self, request: &PageRequest) -> Html {
         let SessionEntry { id, node, name, .. } = &self.0;
         html! {
             @if !node.is_empty() { " by " (session_node(request, node)) }

@@ -4,7 +4,7 @@
 //! written by a transaction.
 
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::{check_key_name, is_unprintable};
 
 use crate::api::ApiFailure;
@@ -47,7 +47,7 @@ pub(crate) fn visible(name: &str) -> String {
 }
 
 /// Renders breadcrumb links to the folders above a key or a folder.
-pub(crate) fn path(request: &PageRequest, name: &str) -> Markup {
+pub(crate) fn path(request: &PageRequest, name: &str) -> Html {
     let above = parent_of(name);
     let folders: Vec<&str> = above.match_indices('/').map(|(at, _)| &above[..=at]).collect();
     html! {

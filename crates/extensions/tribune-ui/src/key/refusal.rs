@@ -1,7 +1,7 @@
 //! The page that takes the place of a dialog whose action was refused. It has the reason, and the form to try again.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::api::ApiFailure;
 use crate::components::Condition;
@@ -9,7 +9,7 @@ use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
 /// Renders the reason as a sentence, and then the `outcome`, such as "Nothing was deleted."
-pub(crate) fn notice(failure: &ApiFailure, outcome: &str) -> Markup {
+pub(crate) fn notice(failure: &ApiFailure, outcome: &str) -> Html {
     let mut characters = failure.text.trim_end_matches('.').chars();
     let first: String = characters.next().into_iter().flat_map(char::to_uppercase).collect();
     html! {
@@ -21,9 +21,9 @@ pub(crate) fn notice(failure: &ApiFailure, outcome: &str) -> Markup {
 pub(crate) async fn respond(
     request: &PageRequest,
     failure: &ApiFailure,
-    path: Markup,
+    path: Html,
     title: &str,
-    body: Markup,
+    body: Html,
 ) -> Response {
     let page = html! { (path) div.heading { h1 { (title) } } (body) };
     let mut response = request.respond(Ok(Content::new(Tab::Keys, title, page))).await;

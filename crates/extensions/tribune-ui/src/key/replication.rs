@@ -1,6 +1,6 @@
 //! Tells the key pages that a key or a folder is a read-only copy of another datacenter's.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv_replication::{KvCopyBody, KvReplicationBody};
 
 use crate::api::ApiTarget;
@@ -18,7 +18,7 @@ pub(crate) async fn find_copy(request: &PageRequest, name: &str) -> Option<KvCop
 }
 
 /// Renders the source and the lag, with a link to where `name` can be changed.
-pub(crate) fn copy_notice(request: &PageRequest, copy: &KvCopyBody, name: &str) -> Markup {
+pub(crate) fn copy_notice(request: &PageRequest, copy: &KvCopyBody, name: &str) -> Html {
     html! {
         p.notice.warn[copy.failure.is_some() || copy.is_behind] role="note" {
             strong { "Read-only." } " " code { (copy.prefix) } " is a copy of "

@@ -1,6 +1,6 @@
 //! A key's value as text, formatted JSON or a hex dump.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 use tribune_api::json::indent_text;
 use tribune_api::kv::KvPair;
@@ -14,7 +14,7 @@ const HEX_BYTES_MAX: usize = 2048;
 const LINES_BYTES_MAX: usize = 1 << 20;
 
 /// Renders the value, formatted if it is JSON and the user has not chosen otherwise.
-pub(super) fn formatted(request: &PageRequest, entry: &KvPair) -> Markup {
+pub(super) fn formatted(request: &PageRequest, entry: &KvPair) -> Html {
     let Some(lines) = str::from_utf8(&entry.value).ok().and_then(json_in_lines) else { return stored(entry) };
     let is_raw = request.query.get("as") == Some("text");
     let format =
@@ -31,7 +31,7 @@ pub(super) fn formatted(request: &PageRequest, entry: &KvPair) -> Markup {
 }
 
 /// Renders the value as it is stored.
-pub(super) fn stored(entry: &KvPair) -> Markup {
+pub(super) fn stored(entry: &KvPair) -> Html {
     panel(&title(entry), html! {}, plain(&entry.value))
 }
 
@@ -40,7 +40,7 @@ fn title(entry: &KvPair) -> String {
     format!("Value ({}{flags})", counted(entry.value.len(), "byte", "bytes"))
 }
 
-fn plain(bytes: &[u8]) -> Markup {
+fn plain(bytes: &[u8]) -> Html {
     html! {
         @match str::from_utf8(bytes) {
             Ok("") => p.note { "The value is empty." },

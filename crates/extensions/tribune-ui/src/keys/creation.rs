@@ -1,7 +1,7 @@
 //! The form for the name of a new key, which leads to the editor.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::key::name::{folder_link, path, require_valid, visible};
 use crate::key::refusal;
@@ -9,7 +9,7 @@ use crate::page_request::{PageRequest, see_other};
 use crate::submitted_form::SubmittedForm;
 
 /// Renders the form, with `name` in its field.
-pub(super) fn form(request: &PageRequest, prefix: &str, name: &str, cancel: &Markup) -> Markup {
+pub(super) fn form(request: &PageRequest, prefix: &str, name: &str, cancel: &Html) -> Html {
     html! {
         form method="post" action=(request.link(&["kv-open"])) {
             (request.form_token.field())

@@ -8,7 +8,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::KvPair;
 
 use super::export_link;
@@ -114,7 +114,7 @@ fn title(prefix: &str) -> String {
     format!("Delete folder {}", visible(last_part(prefix)))
 }
 
-fn confirmation(request: &PageRequest, entries: Vec<KvPair>) -> Markup {
+fn confirmation(request: &PageRequest, entries: Vec<KvPair>) -> Html {
     let prefix = request.name();
     let digest = digest(&entries);
     let count = counted(entries.len(), "key", "keys");

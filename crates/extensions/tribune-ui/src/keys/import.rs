@@ -3,7 +3,7 @@
 use axum::response::Response;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::{ExportedKey, KvPair};
 use tribune_api::kv_import::{FailedRequestOutcome, KvImport, KvImportError, KvImportTarget, parse_import};
 use tribune_api::kv_replication::{KvCopyBody, KvReplicationBody};
@@ -35,7 +35,7 @@ pub(super) async fn export(request: PageRequest) -> Response {
 }
 
 /// Renders the form, with `pasted` in its text area.
-pub(super) fn form(request: &PageRequest, pasted: &str, cancel: &Markup) -> Markup {
+pub(super) fn form(request: &PageRequest, pasted: &str, cancel: &Html) -> Html {
     html! {
         form method="post" enctype="multipart/form-data" action=(request.link(&["kv-import"])) {
             (request.form_token.field())

@@ -1,6 +1,6 @@
 //! A list of the keys that an action affects.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::kv::KvPair;
 
 use crate::components::{counted, grouped, panel};
@@ -11,7 +11,7 @@ use crate::page_request::PageRequest;
 const LISTED_KEYS_MAX: usize = 200;
 
 /// Renders a panel with the first keys, and the number of the others. Renders nothing if there are none.
-pub(super) fn key_list(request: &PageRequest, title: &str, entries: &[KvPair]) -> Markup {
+pub(super) fn key_list(request: &PageRequest, title: &str, entries: &[KvPair]) -> Html {
     if entries.is_empty() {
         return html! {};
     }

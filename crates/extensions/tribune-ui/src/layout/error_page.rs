@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::response::Response;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::federation::DatacenterBody;
 
 use super::{Content, NOT_LOGGED_IN, Tab, login_button};
@@ -91,11 +91,11 @@ pub(crate) fn expired_form(request: &PageRequest, typed: &[&str]) -> Content {
     page("This form has expired", &body)
 }
 
-fn reason(failure: &ApiFailure) -> Markup {
+fn reason(failure: &ApiFailure) -> Html {
     html! { p.muted { code { (failure.text) } } }
 }
 
-fn page(title: &str, body: &Markup) -> Content {
+fn page(title: &str, body: &Html) -> Content {
     Content::new(Tab::None, title, html! { section.empty { h1 { (title) } (body) } })
 }
 

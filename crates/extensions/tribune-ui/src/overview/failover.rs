@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tribune_api::health::HealthEntry;
@@ -78,7 +78,7 @@ impl ServiceFailovers {
 
 impl ServiceFailover {
     /// Renders what follows "served" in a sentence about `service`.
-    pub(super) fn render(&self, request: &PageRequest, service: &str) -> Markup {
+    pub(super) fn render(&self, request: &PageRequest, service: &str) -> Html {
         html! {
             "from " a href=(request.link_in(&self.datacenter, &["services", service])) { (self.datacenter) }
             @if self.is_by_query { " through a prepared query" }

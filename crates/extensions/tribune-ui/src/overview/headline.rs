@@ -1,7 +1,7 @@
 //! The headline of the overview: the verdict of the diagnosis and the health of the services, in a few words each
 //! and worst first. Maintenance is planned, so it is not a failure.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::summary::ServiceSummary;
 
 use super::OverviewData;
@@ -12,10 +12,10 @@ use crate::health::HealthCheckExt;
 use crate::page_request::PageRequest;
 
 /// A problem's severity and its description.
-type HeadlineProblem = (Condition, Markup);
+type HeadlineProblem = (Condition, Html);
 
 /// Renders the headline. `unhealthy` are the services that are not explained by their nodes.
-pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealthy: &[&ServiceSummary]) -> Markup {
+pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealthy: &[&ServiceSummary]) -> Html {
     let mut problems: Vec<HeadlineProblem> = Vec::new();
     if overview.freshness.is_current() {
         if let faults @ 1.. = overview.problems.iter().filter(|problem| problem.is_critical()).count() {
@@ -53,7 +53,7 @@ pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealt
 }
 
 /// Returns what qualifies the headline without being a failure: whatever the user may not read.
-fn remarks(overview: &OverviewData<'_>) -> Vec<Markup> {
+fn remarks(overview: &OverviewData<'_>) -> Vec<Html> {
     let mut remarks = Vec::new();
     if !overview.denied.is_empty() {
         let subjects: Vec<_> = overview.denied.iter().map(|problem| problem.subject.as_str()).collect();

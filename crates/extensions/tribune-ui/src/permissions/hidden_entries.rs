@@ -1,6 +1,6 @@
 //! Says that ACLs hide a part of a list, so that the rest does not pass for all of it.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::WAIT_MAX;
 use crate::components::counted;
@@ -50,7 +50,7 @@ impl HiddenEntries {
     }
 
     /// Renders a notice about hidden `entries`, a plural noun. `remedy` names the permission that would show them.
-    pub(crate) fn notice(self, entries: &str, remedy: Markup) -> Markup {
+    pub(crate) fn notice(self, entries: &str, remedy: Html) -> Html {
         let verb = match self {
             Self::None => return html! {},
             Self::Possible => "may be",
@@ -60,7 +60,7 @@ impl HiddenEntries {
     }
 
     /// Renders the notice for a list that depends on the rules for both services and nodes.
-    pub(crate) fn catalog_notice(self, entries: &str) -> Markup {
+    pub(crate) fn catalog_notice(self, entries: &str) -> Html {
         let remedy = html! {
             "It needs " code { "service:read" } " to see a service, " code { "node:read" }
             " to see a node, and both to see or count an instance."

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::summary::{InstanceSummary, NodeSummary, SearchBody, ServiceSummary};
 
 use super::LINES_MAX;
@@ -72,7 +72,7 @@ impl SearchResults<'_> {
         text.eq_ignore_ascii_case(self.search_term)
     }
 
-    pub(super) fn render(&self, request: &PageRequest, hidden: HiddenEntries) -> Markup {
+    pub(super) fn render(&self, request: &PageRequest, hidden: HiddenEntries) -> Html {
         let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (datacenter, service) in self.all(|it| &it.services) {
             services.entry(&service.name).or_default().push((datacenter, service));
@@ -116,7 +116,7 @@ impl SearchResults<'_> {
     }
 
     /// Names the datacenters that were searched in part or not at all.
-    fn gaps(&self) -> Markup {
+    fn gaps(&self) -> Html {
         html! {
             @for (datacenter, failure) in &self.failed {
                 p.notice.warn { (Condition::Warning.sign()) strong { (datacenter) " was not searched: " } (failure.text) }
@@ -129,7 +129,7 @@ impl SearchResults<'_> {
         }
     }
 
-    fn service_line(&self, request: &PageRequest, locations: &[(&str, &ServiceSummary)]) -> Markup {
+    fn service_line(&self, request: &PageRequest, locations: &[(&str, &ServiceSummary)]) -> Html {
         let link = |datacenter, service| link_to_match(request, datacenter, service, self.search_term);
         html! {
             td { @if let Some((datacenter, service)) = locations.first() { a.row-link href=(link(datacenter, service)) { (service.name) } } }
@@ -145,7 +145,7 @@ impl SearchResults<'_> {
 }
 
 /// Renders the first results of one kind.
-fn section<T>(title: &str, columns: &[&str], found: &[T], cells: impl Fn(&T) -> Markup) -> Markup {
+fn section<T>(title: &str, columns: &[&str], found: &[T], cells: impl Fn(&T) -> Html) -> Html {
     let table = html! {
         table.list.stacked.results {
             thead { tr { @for column in columns { th { (column) } } } }
@@ -156,7 +156,7 @@ fn section<T>(title: &str, columns: &[&str], found: &[T], cells: impl Fn(&T) -> 
     html! { @if !found.is_empty() { (panel(title, html! {}, table)) } }
 }
 
-fn node_line(request: &PageRequest, datacenter: &str, node: &NodeSummary) -> Markup {
+fn node_line(request: &PageRequest, datacenter: &str, node: &NodeSummary) -> Html {
     html! {
         td.name { (Condition::of_status(&node.status).sign()) a.row-link href=(request.link_in(datacenter, &["nodes", &node.node])) { (node.node) } }
         td { (datacenter) }
@@ -164,7 +164,7 @@ fn node_line(request: &PageRequest, datacenter: &str, node: &NodeSummary) -> Mar
     }
 }
 
-fn instance_line(request: &PageRequest, datacenter: &str, instance: &InstanceSummary) -> Markup {
+fn instance_line(request: &PageRequest, datacenter: &str, instance: &InstanceSummary) -> Html {
     let link = instance_link_in(request, datacenter, &instance.service, &instance.node, &instance.service_id);
     html! {
         td.name { (Condition::of_status(&instance.status).sign()) a.row-link href=(link) { (instance.service_id) } }

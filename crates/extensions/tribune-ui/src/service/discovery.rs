@@ -5,7 +5,7 @@ mod dns_answer;
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::health::HealthEntry;
 use tribune_api::query_parameters::PercentEncoded;
 
@@ -20,13 +20,13 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// A rendered part of the section, or all of it.
 pub(super) struct DiscoveryPart {
-    pub(super) markup: Markup,
+    pub(super) markup: Html,
     /// Whether the DNS answer is about to change, which no blocking query would report.
     pub(super) is_pending: bool,
 }
 
 impl DiscoveryPart {
-    fn settled(markup: Markup) -> Self {
+    fn settled(markup: Html) -> Self {
         Self { markup, is_pending: false }
     }
 }

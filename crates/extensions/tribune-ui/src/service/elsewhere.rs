@@ -1,6 +1,6 @@
 //! A service's health in all datacenters.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 
@@ -35,7 +35,7 @@ impl<'a> OtherDatacenters<'a> {
     }
 
     /// Names the nearest other datacenter with passing instances, as the continuation of a sentence.
-    pub(super) fn best_alternative(&self, request: &PageRequest) -> Markup {
+    pub(super) fn best_alternative(&self, request: &PageRequest) -> Html {
         let others = self.0.iter().filter(|(it, _)| it.is_current() && it.link.name != request.api.datacenter);
         let mut healthy = others.filter_map(|(it, counts)| Some((&it.link.name, counts.filter(|it| it.passing > 0)?)));
         html! {
@@ -45,7 +45,7 @@ impl<'a> OtherDatacenters<'a> {
         }
     }
 
-    pub(super) fn section(&self, request: &PageRequest) -> Markup {
+    pub(super) fn section(&self, request: &PageRequest) -> Html {
         let table = html! {
             table.list.elsewhere {
                 thead { tr { th { "Datacenter" } th { "Passing" } th.number { "Round trip" } } }
@@ -56,7 +56,7 @@ impl<'a> OtherDatacenters<'a> {
     }
 }
 
-fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Markup {
+fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Html {
     let link = datacenter.link;
     let counts = counts.filter(|counts| counts.total() > 0);
     let condition = if datacenter.is_current() { counts.map(StatusCounts::condition) } else { None };

@@ -1,7 +1,7 @@
 //! Selects and orders the instances on the page of a service or node: by a link to one of them, a filter, and the page
 //! number. The columns are left to those pages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::health::HealthEntry;
 
 use crate::components::{Pages, counted, filter_field, grouped, panel, tag_list_matching};
@@ -80,12 +80,12 @@ impl<'a> InstanceList<'a> {
     }
 
     /// Renders an instance's tags, beginning with those that the filter has found.
-    pub(crate) fn tags(&self, instance: &HealthEntry) -> Markup {
+    pub(crate) fn tags(&self, instance: &HealthEntry) -> Html {
         tag_list_matching(&instance.service.tags, &self.words)
     }
 
     /// Renders the panel around the `table` of the instances that are [shown](Self::shown).
-    pub(crate) fn section(&self, table: Markup) -> Markup {
+    pub(crate) fn section(&self, table: Html) -> Html {
         let all = self.instances.len();
         let is_filtered = !self.words.is_empty();
         let title = if is_filtered {
@@ -115,7 +115,7 @@ impl<'a> InstanceList<'a> {
     }
 
     /// Says so if the link was to an instance that is not in the list, which the first row could be mistaken for.
-    fn missing_link_target(&self) -> Markup {
+    fn missing_link_target(&self) -> Html {
         let is_found = self.instances.first().is_some_and(|first| is_linked(self.request, first));
         html! {
             @if let Some((node, id)) = link_target(self.request) {

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tribune_api::history::PastChangeKind;
 
 use super::failure_start::FailureStart;
@@ -76,13 +76,13 @@ impl FailureSuspects {
         &self.marked
     }
 
-    pub(super) fn section(&self, request: &PageRequest) -> Markup {
+    pub(super) fn section(&self, request: &PageRequest) -> Html {
         let title = format!("Changes before the failure at {}", self.time.strftime("%H:%M:%S"));
         let body = self.found.as_ref().map_or_else(unavailable, |found| self.render(request, found));
         panel(&title, history::view_all(request, &[("before", self.cursor.as_str())]), body)
     }
 
-    fn render(&self, request: &PageRequest, found: &FoldedChanges) -> Markup {
+    fn render(&self, request: &PageRequest, found: &FoldedChanges) -> Html {
         let FoldedChanges { occasional, repeated, is_complete } = found;
         let since = (self.time - LOOKBACK).to_string();
         let link = |before: &str| history::link(request, &[("kind", KINDS), ("since", &since), ("before", before)]);
@@ -160,7 +160,7 @@ async fn search(api: &ApiSession, mut before: String, since: Timestamp) -> Resul
 
 /// Renders the first few lines, and the others behind a summary that counts them. A heartbeat key would bury them on the
 /// history page, so only those beyond [`EXPANDED_LINES_MAX`] are left to the page that `link` returns.
-fn expandable<T>(lines: &[T], render: impl Fn(&[T]) -> Markup, link: impl Fn(&T) -> String) -> Markup {
+fn expandable<T>(lines: &[T], render: impl Fn(&[T]) -> Html, link: impl Fn(&T) -> String) -> Html {
     let (shown, more) = lines.split_at(lines.len().min(LINES_MAX));
     let (expanded, omitted) = more.split_at(more.len().min(EXPANDED_LINES_MAX));
     html! {

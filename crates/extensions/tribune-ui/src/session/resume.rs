@@ -7,7 +7,7 @@
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use tracing::debug;
 
@@ -81,7 +81,7 @@ pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { mut request, fiel
     response
 }
 
-fn login_form(request: &PageRequest, error: Option<&str>) -> Markup {
+fn login_form(request: &PageRequest, error: Option<&str>) -> Html {
     html! {
         form method="dialog" {
             h2 { "Log in again" }

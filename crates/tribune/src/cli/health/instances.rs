@@ -89,7 +89,7 @@ pub(super) fn show(
     let times = scope.connection.send(&failure, async |client| Ok(query_times(&client, datacenters).await))?;
     let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, &unreachable)).collect();
     instances.sort_by_key(|instance| STATUSES.iter().position(|status| *status == instance.status));
-    format.print(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
+    format.write(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
 
     let [critical, warning, maintenance, passing] =
         STATUSES.map(|status| instances.iter().filter(|it| it.status == status).count());

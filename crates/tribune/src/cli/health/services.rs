@@ -34,7 +34,7 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
     let evaluate = |summary| ServiceWithVerdict { summary, status: ServiceVerdict::of(summary).as_str() };
     let services = summaries.iter().map(evaluate).collect::<Vec<_>>();
     let now = Timestamp::now();
-    format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
+    format.write(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
     Ok(if is_current { worst } else { ServiceVerdict::Degraded })
 }
 

@@ -61,7 +61,7 @@ impl LogDatabase {
         if let Some(directory) = path.parent() {
             tribune_os::sync_directory(directory)?;
         }
-        let opened = Self::open_files(FileBackend::new(tables)?, FileBackend::new(journal)?, options)?;
+        let opened = Self::open_files(FileBackend::new(tables), FileBackend::new(journal), options)?;
         Ok(Self { path: Some(path.to_owned()), ..opened })
     }
 

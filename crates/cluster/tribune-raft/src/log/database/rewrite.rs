@@ -44,7 +44,7 @@ impl LogDatabase {
     fn write_copy(&self, path: &Path, purged: u64) -> Result<TablesCopy, LogDatabaseError> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.try_lock().map_err(io::Error::from)?;
-        let file = GuardedFile::inspect(FileBackend::new(file)?);
+        let file = GuardedFile::inspect(FileBackend::new(file));
         file.accept()?;
 
         let database = database_builder().create_with_backend(file.clone())?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 use tribune_api::health::HealthEntry;
 
@@ -129,7 +129,7 @@ impl<'a> VisibleAnswer<'a> {
         self.instances.iter().any(|instance| is_served(self.request, instance.condition()))
     }
 
-    fn render(&self, freshness: DataFreshness) -> Markup {
+    fn render(&self, freshness: DataFreshness) -> Html {
         let records = &self.answer.records;
         let status = match self.answer.status {
             SrvStatus::NoError => "NOERROR",
@@ -156,7 +156,7 @@ impl<'a> VisibleAnswer<'a> {
         }
     }
 
-    fn misreading(&self) -> Markup {
+    fn misreading(&self) -> Html {
         html! {
             @if self.is_misread {
                 p.notice {
@@ -169,7 +169,7 @@ impl<'a> VisibleAnswer<'a> {
     }
 
     /// Says which datacenter the records are from, and whether they are cached.
-    fn origin(&self, freshness: DataFreshness) -> Markup {
+    fn origin(&self, freshness: DataFreshness) -> Html {
         let request = self.request;
         let source = self.failover.as_ref().unwrap_or(&request.api.datacenter);
         html! {
@@ -186,7 +186,7 @@ impl<'a> VisibleAnswer<'a> {
         }
     }
 
-    fn reason_for_no_records(&self) -> Option<Markup> {
+    fn reason_for_no_records(&self) -> Option<Html> {
         let has_warning = self.instances.iter().any(|instance| instance.condition() == Condition::Warning);
         Some(match self.answer.status {
             SrvStatus::Prohibited => html! {

@@ -76,7 +76,7 @@ impl AclTable {
             }
             AclObject::Admission(admission) => {
                 for certificate in &admission.authorities {
-                    text.add("CA (SHA-256)", &format!("{:x}", Sha256::digest(certificate)));
+                    text.add("CA (SHA-256)", &hex::encode(Sha256::digest(certificate)));
                 }
                 text.add("token", admission.token.as_ref().map_or("", AclId::as_str));
             }
