@@ -1,10 +1,14 @@
 // What only the browser can know about an editor: the line endings of pasted text, and which input came last.
 (() => {
   "use strict";
+  /** @typedef {HTMLFormControlsCollection & { line_ending: HTMLSelectElement, file?: HTMLInputElement }} Controls */
+
+  /** @type {HTMLTextAreaElement | null} */
   const text = document.querySelector(".editor textarea");
   if (!text) return;
-  const { line_ending: lineEnding, file } = text.form.elements;
-  const hint = text.form.querySelector(".hint");
+  const form = /** @type {HTMLFormElement} */ (text.form);
+  const { line_ending: lineEnding, file } = /** @type {Controls} */ (form.elements);
+  const hint = /** @type {HTMLElement} */ (form.querySelector(".hint"));
 
   // A text that has lines keeps their ending, because copying on Windows turns any ending into CRLF.
   let isEndingSettled = text.defaultValue.includes("\n") || lineEnding.value !== "LF";
@@ -13,10 +17,11 @@
     hint.textContent = "";
   });
 
-  // The text area turns every line ending into LF, so the clipboard is the only place to see the original ones.
+  /** @type {Record<string, string>} */
   const ENDING_NAMES = { "\n": "LF", "\r\n": "CRLF", "\r": "CR" };
+  // The text area turns every line ending into LF, so the clipboard is the only place to see the original ones.
   text.addEventListener("paste", (event) => {
-    const endings = [...new Set(event.clipboardData.getData("text/plain").match(/\r\n|\r|\n/g))];
+    const endings = [...new Set(event.clipboardData?.getData("text/plain").match(/\r\n|\r|\n/g))];
     if (endings.length === 0) return;
     const pasted = endings.length === 1 ? ENDING_NAMES[endings[0]] : "mixed";
     const kept = text.value.slice(0, text.selectionStart) + text.value.slice(text.selectionEnd);

@@ -2,7 +2,8 @@
 // page stays with everything that the user has typed. session/resume.rs is the other half.
 (() => {
   "use strict";
-  const all = (selector) => [...document.querySelectorAll(selector)];
+
+  /** @typedef {SubmitEvent & { target: HTMLFormElement, submitter: HTMLButtonElement | null }} Submission */
 
   // Longer than a client agent holds a request while it has no servers.
   const CHECK_TIMEOUT = 20000;
@@ -15,10 +16,12 @@
     <div class="buttons"><button class="primary">Try again</button><button value="cancel">Cancel</button></div>
   </form>`;
 
-  // "idle", "checking" or "sent".
+  /** @type {"idle" | "checking" | "sent"} */
   let state = "idle";
+  /** @type {number | undefined} */
   let timer;
 
+  /** @param {typeof state} next */
   function setState(next) {
     state = next;
     clearTimeout(timer);
@@ -31,17 +34,24 @@
     if (event.persisted) setState("idle");
   });
 
-  // Shows a form in a dialog. Returns its fields, or null if the user cancels.
+  /**
+   * Shows a form in a dialog. Returns its fields, or null if the user cancels.
+   * @param {string} markup
+   * @returns {Promise<URLSearchParams | null>}
+   */
   function ask(markup) {
     const dialog = document.createElement("dialog");
     dialog.className = "dialog";
     dialog.innerHTML = markup;
-    dialog.ariaLabel = dialog.querySelector("h2").textContent;
+    dialog.ariaLabel = /** @type {HTMLElement} */ (dialog.querySelector("h2")).textContent;
     document.body.append(dialog);
     return new Promise((answer) => {
+      /** @type {URLSearchParams | null} */
       let fields = null;
       dialog.addEventListener("submit", (event) => {
-        if (event.submitter?.value !== "cancel") fields = new URLSearchParams(new FormData(event.target));
+        const { target: form, submitter } = /** @type {Submission} */ (event);
+        // URLSearchParams takes a FormData, but TypeScript refuses that because a form could hold files.
+        if (submitter?.value !== "cancel") fields = new URLSearchParams(/** @type {any} */ (new FormData(form)));
       });
       dialog.addEventListener("close", () => {
         dialog.remove();
@@ -51,8 +61,13 @@
     });
   }
 
-  // Asks the agent whether a form may be submitted, after logging in with `login` if that is given. Returns either the
-  // CSRF token to use, or the login form that the user must fill in first, or neither if the agent does not respond.
+  /**
+   * Asks the agent whether a form may be submitted, after logging in with `login` if that is given. Returns either the
+   * CSRF token to use, or the login form that the user must fill in first, or neither if the agent does not respond.
+   * @param {string} address
+   * @param {URLSearchParams} [login]
+   * @returns {Promise<{ formToken?: string, loginForm?: string }>}
+   */
   async function check(address, login) {
     const options = { method: login ? "POST" : "GET", body: login, signal: AbortSignal.timeout(CHECK_TIMEOUT) };
     try {
@@ -63,7 +78,11 @@
     }
   }
 
-  // Returns a valid CSRF token, or null if the user gives up.
+  /**
+   * Returns a valid CSRF token, or null if the user gives up.
+   * @param {string} address
+   * @returns {Promise<string | null>}
+   */
   async function obtainFormToken(address) {
     let answer = await check(address);
     while (!answer.formToken) {
@@ -74,14 +93,18 @@
     return answer.formToken;
   }
 
-  // Returns a hidden form that submits what `form` holds now, because a live update may change `form` during the check.
+  /**
+   * Returns a hidden form that submits what `form` holds now, because a live update may change `form` during the check.
+   * @param {HTMLFormElement} form
+   * @param {HTMLButtonElement | null} button
+   */
   function copyOf(form, button) {
     const fields = new FormData(form, button);
     const copy = document.createElement("form");
     copy.hidden = true;
     copy.method = "post";
-    copy.action = button?.getAttribute("formaction") ?? form.getAttribute("action");
-    copy.enctype = button?.getAttribute("formenctype") ?? form.getAttribute("enctype");
+    copy.action = button?.getAttribute("formaction") ?? /** @type {string} */ (form.getAttribute("action"));
+    copy.enctype = button?.getAttribute("formenctype") ?? /** @type {string} */ (form.getAttribute("enctype"));
     copy.addEventListener("formdata", (event) => {
       for (const [name, value] of fields) event.formData.append(name, value);
     });
@@ -89,12 +112,13 @@
   }
 
   document.addEventListener("submit", async (event) => {
-    const address = event.target.querySelector("[data-resume]")?.dataset.resume;
+    const { target: form, submitter } = /** @type {Submission} */ (event);
+    const address = form.querySelector("[data-resume]")?.getAttribute("data-resume");
     if (!address || event.defaultPrevented) return;
     event.preventDefault();
     if (state !== "idle") return;
 
-    const { copy, fields } = copyOf(event.target, event.submitter);
+    const { copy, fields } = copyOf(form, submitter);
     setState("checking");
     const formToken = await obtainFormToken(address);
     if (!formToken) {
@@ -110,15 +134,19 @@
   // Whether the last click was on a link within a form, such as Cancel, which discards the input on purpose.
   let isDiscarding = false;
   document.addEventListener("click", (event) => {
-    isDiscarding = event.target.closest("form a") !== null;
+    isDiscarding = /** @type {Element} */ (event.target).closest("form a") !== null;
   });
   document.addEventListener("input", () => {
     isDiscarding = false;
   });
 
   addEventListener("beforeunload", (event) => {
-    // A text area's value has only LF, whatever its markup had.
+    const areas = [...document.querySelectorAll("textarea")];
+    /**
+     * A text area's value has only LF, whatever its markup had.
+     * @param {HTMLTextAreaElement} area
+     */
     const isEdited = (area) => area.checkVisibility() && area.value !== area.defaultValue.replace(/\r\n?/g, "\n");
-    if (state !== "sent" && !isDiscarding && all("textarea").some(isEdited)) event.preventDefault();
+    if (state !== "sent" && !isDiscarding && areas.some(isEdited)) event.preventDefault();
   });
 })();
