@@ -13,7 +13,7 @@ runs:
     - if: contains(inputs.tools, 'go')
       uses: actions/setup-go@v7
       with:
-        go-version: 1.26.8
+        go-version: 1.27.5
         # The cache needs a Go module at the root of the repository.
         cache: false
     - if: contains(inputs.tools, 'helm')
