@@ -60,7 +60,7 @@ jobs:
       # Without micromamba, the script compiles cargo-nextest.
       - uses: ./.github/actions/install-tools
         with:
-          tools: go helm micromamba
+          tools: go helm micromamba node
       - uses: ./.github/actions/cache-dependencies
       - run: .ci/run
         timeout-minutes: 180

@@ -1,10 +1,10 @@
 # The versions are pinned, so that a new release of a tool cannot fail one of ours.
 name: Install tools
-description: Installs the pinned versions of Go, Helm and micromamba.
+description: Installs the pinned versions of Go, Helm, micromamba and Node.js.
 
 inputs:
   tools:
-    description: Any of go, helm and micromamba, separated by spaces.
+    description: Any of go, helm, micromamba and node, separated by spaces.
     required: true
 
 runs:
@@ -25,3 +25,7 @@ runs:
       uses: mamba-org/setup-micromamba@v3
       with:
         micromamba-version: 2.9.0-0
+    - if: contains(inputs.tools, 'node')
+      uses: actions/setup-node@v7
+      with:
+        node-version: 26.15.1
