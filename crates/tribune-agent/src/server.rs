@@ -1,5 +1,6 @@
 //! The parts specific to a server: its Raft replica, and the RPC port for the datacenter's other nodes.
 
+pub(crate) mod address_updates;
 mod bootstrap;
 pub(crate) mod disk_usage;
 pub(crate) mod external_checks;

@@ -1,7 +1,7 @@
 //! Gossip encryption keys. The primary key encrypts; the others only decrypt, during a rotation.
 //!
-//! Keys are 16, 24 or 32 bytes long. 16- and 32-byte keys are used for AES-128-GCM and AES-256-GCM. ring has no
-//! AES-192, so every member hashes a 24-byte key to 256 bits, which preserves its strength.
+//! Keys are 16, 24 or 32 bytes long. 16- and 32-byte keys are used for AES-128-GCM and AES-256-GCM. The format has no
+//! AES-192: every member hashes a 24-byte key to 256 bits, which preserves its strength.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -109,7 +109,11 @@ pub struct ReplicationProgress {
 
 /// A handle for changing the membership and for saving and restoring the state. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct ClusterAdmin(pub(crate) Replica);
+pub struct ClusterAdmin {
+    pub(crate) replica: Replica,
+    /// The term of the leader that has decided the membership changes. See [`crate::LeaderTerm::admin`].
+    pub(crate) term: Option<u64>,
+}
 
 impl ClusterAdmin {
     /// Bootstraps the cluster with these servers as voters. Fails on a server that has a log.
@@ -124,26 +128,26 @@ impl ClusterAdmin {
             return Err(ClusterAdminError::Invalid("two of the servers have the same id".to_owned()));
         }
 
-        let inner = &self.0.0;
+        let inner = &self.replica.0;
         if !members.contains_key(&inner.id) {
             return Err(ClusterAdminError::Invalid(
                 "this server is not in the list of servers to bootstrap".to_owned(),
             ));
         }
 
-        let initialised = inner.raft.is_initialized().await.map_err(|_| self.0.stopped_error())?;
+        let initialised = inner.raft.is_initialized().await.map_err(|_| self.replica.stopped_error())?;
         let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
-        let is_recovering = *self.0.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
+        let is_recovering = *self.replica.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
         if initialised || is_recovering {
             return Err(ClusterAdminError::Initialised);
         }
         let cluster = inner.identity.id_to_bootstrap(&ids, nonce).ok_or(ClusterAdminError::Initialised)?;
-        self.0.join_cluster(&cluster).await.map_err(|reason| ClusterAdminError::Stopped(reason.to_string()))?;
+        self.replica.join_cluster(&cluster).await.map_err(|reason| ClusterAdminError::Stopped(reason.to_string()))?;
         match inner.raft.initialize(members).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Err(ClusterAdminError::Initialised),
             Err(RaftError::APIError(error)) => Err(ClusterAdminError::Invalid(error.to_string())),
-            Err(RaftError::Fatal(_)) => Err(self.0.stopped_error().into()),
+            Err(RaftError::Fatal(_)) => Err(self.replica.stopped_error().into()),
         }
     }
 
@@ -193,14 +197,21 @@ impl ClusterAdmin {
     /// Boxed so that the future is compiled in this crate.
     fn run_on_leader(&self, order: AdminCall) -> BoxFuture<'_, Result<AdminReply, ClusterAdminError>> {
         Box::pin(async move {
-            let hold = self.0.0.config.rpc_hold_timeout;
+            let hold = self.replica.0.config.rpc_hold_timeout;
             let deadline = Instant::now() + hold;
             loop {
-                let outcome = match self.0.remote_leader() {
-                    None => self.0.execute_admin_call(&order).await,
+                let remote_leader = self.replica.remote_leader();
+                if let Some(term) = self.term
+                    && (remote_leader.is_some() || self.replica.cluster().term > term)
+                {
+                    return Err(Error::Deposed(term).into());
+                }
+
+                let outcome = match remote_leader {
+                    None => self.replica.execute_admin_call(&order).await,
                     Some(leader) => {
                         let until = Instant::now() + hold + STEP_TIMEOUT_MARGIN;
-                        let called = self.0.0.client.call(&leader, RaftMethod::Admin, &order, until).await;
+                        let called = self.replica.0.client.call(&leader, RaftMethod::Admin, &order, until).await;
                         called.unwrap_or_else(|error| match error {
                             CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_) => {
                                 AdminReply::Failed(ClusterAdminError::NoLeader(hold))
@@ -211,7 +222,7 @@ impl ClusterAdmin {
                 };
 
                 match outcome {
-                    AdminReply::Failed(ClusterAdminError::NoLeader(_)) => self.0.wait_to_retry(deadline).await?,
+                    AdminReply::Failed(ClusterAdminError::NoLeader(_)) => self.replica.wait_to_retry(deadline).await?,
                     AdminReply::Failed(error) => return Err(error),
                     done => return Ok(done),
                 }

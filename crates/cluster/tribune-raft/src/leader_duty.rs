@@ -12,7 +12,7 @@ use tracing::debug;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Command, CommandOutcome};
 
-use crate::admin::ClusterAdminError;
+use crate::admin::{ClusterAdmin, ClusterAdminError};
 use crate::cluster::RaftRole;
 use crate::error::Error;
 use crate::replica::Replica;
@@ -50,7 +50,12 @@ impl LeaderTerm {
         self.replica.propose_in_term(Some(self.number), None, &Authority::Unrestricted, command).await
     }
 
-    /// Like [`crate::ClusterAdmin::restore_state`].
+    /// Like [`Replica::admin`], but its membership changes are never forwarded, and fail once the term has ended.
+    pub fn admin(&self) -> ClusterAdmin {
+        ClusterAdmin { replica: self.replica.clone(), term: Some(self.number) }
+    }
+
+    /// Like [`ClusterAdmin::restore_state`].
     pub async fn restore_state(&self, records: Vec<SnapshotRecord>) -> Result<(), ClusterAdminError> {
         self.replica.admin().restore_state_as_leader(self.number, records).await
     }

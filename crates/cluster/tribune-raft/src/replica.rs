@@ -293,7 +293,7 @@ impl Replica {
 
     /// Returns a handle for membership changes, backups and restores.
     pub fn admin(&self) -> ClusterAdmin {
-        ClusterAdmin(self.clone())
+        ClusterAdmin { replica: self.clone(), term: None }
     }
 
     /// Returns a watch on this server's leadership.

@@ -46,6 +46,7 @@ use crate::reload::ConfigReloader;
 use crate::reload::file_watch::ConfigFileWatch;
 use crate::role::{RunningRole, server_resolver};
 use crate::server::ServerAgent;
+use crate::server::address_updates::AddressUpdates;
 use crate::server::external_checks::follow_external_check_settings;
 use crate::server::external_checks::rounds::ExternalChecks;
 use crate::server::log_tags::announce_log_tags;
@@ -94,9 +95,7 @@ impl ServiceList<'_> {
             list.service("bootstrap", Consensus, Leading).finite(bootstrap);
         }
         list.service("server tags", Consensus, Leading).endless(announce_log_tags(server.local.clone()));
-        let local = server.local.clone();
-        let updating = async move { local.addresses.update_membership(&local.replica, &local.own_info).await };
-        list.service("server addresses", Consensus, Leading).endless(updating);
+        list.leader_duty("server addresses", Consensus, replica, Arc::new(AddressUpdates(server.local.clone())));
         list.service("leader announcements", Consensus, Leading).endless(announce_leaders(replica.clone()));
         let clock = replica.clone();
         list.service("clock", Consensus, Leading).endless(async move { clock.keep_time().await });

@@ -46,9 +46,10 @@ impl AutopilotLoop {
     pub(crate) async fn run(&self, term: &LeaderTerm) {
         let mut autopilot = Autopilot::default();
         self.write_initial_config(term).await;
+        let admin = term.admin();
         loop {
-            match self.replica.admin().replication_progress().await {
-                Ok(progress) => self.run_round(&mut autopilot, &progress).await,
+            match admin.replication_progress().await {
+                Ok(progress) => self.run_round(&admin, &mut autopilot, &progress).await,
                 Err(error) => debug!(%error, "failed to read the replication progress of the servers"),
             }
             sleep(ROUND_INTERVAL).await;
@@ -66,7 +67,7 @@ impl AutopilotLoop {
         }
     }
 
-    async fn run_round(&self, autopilot: &mut Autopilot, progress: &[ReplicationProgress]) {
+    async fn run_round(&self, admin: &ClusterAdmin, autopilot: &mut Autopilot, progress: &[ReplicationProgress]) {
         let view = self.replica.cluster();
         let mut members = Vec::new();
         for member in self.server_members() {
@@ -92,7 +93,7 @@ impl AutopilotLoop {
         self.health_report.store(Some(Arc::new(round.report)));
         self.replica.set_common_features(cluster.term, round.features);
         if let Some(step) = round.step
-            && let Err(error) = self.take_step(&step).await
+            && let Err(error) = self.take_step(admin, &step).await
         {
             warn!(?step, %error, "failed to change the Raft configuration; re-evaluating in the next round");
         }
@@ -114,8 +115,7 @@ impl AutopilotLoop {
         servers
     }
 
-    async fn take_step(&self, step: &AutopilotStep) -> Result<(), ClusterAdminError> {
-        let admin: ClusterAdmin = self.replica.admin();
+    async fn take_step(&self, admin: &ClusterAdmin, step: &AutopilotStep) -> Result<(), ClusterAdminError> {
         match step {
             AutopilotStep::AddLearner(id) => {
                 let Some(server) = self.server_info(id) else { return Ok(()) };

@@ -6,21 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
-use tracing::{debug, info};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_raft::{ClusterServer, Replica, ServerInfo};
+use tribune_raft::ServerInfo;
 
 use crate::membership;
 
 /// Maximum number of addresses tried when several members claim to be the same server.
 const CLAIMED_ADDRESSES_MAX: usize = 8;
-
-/// Time between two comparisons of the Raft membership with the addresses in use.
-const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The addresses of all servers. Holds no state for servers that were never called.
 pub(crate) struct ServerAddresses {
@@ -58,45 +52,8 @@ impl ServerAddresses {
         known[failed % known.len()]
     }
 
-    /// Writes the current name and address of each server into the Raft membership whenever `own` leads. Never returns.
-    ///
-    /// Gossip alone changes nothing: an address is written only after the server has responded there.
-    pub(crate) async fn update_membership(&self, replica: &Replica, own: &ServerInfo) {
-        let mut own_entry_term = None;
-        loop {
-            sleep(MEMBERSHIP_CHECK_INTERVAL).await;
-            let cluster = replica.cluster();
-            if !cluster.is_leader {
-                continue;
-            }
-            for ClusterServer { server, .. } in &cluster.servers {
-                // The view shows this server as it is now, whatever its entry says, so that is written once per term.
-                let current = if server.id == own.id {
-                    (own_entry_term != Some(cluster.term)).then(|| own.clone())
-                } else {
-                    self.verified_info(server).filter(|current| current != server)
-                };
-                let Some(current) = current else { continue };
-                // An expulsion finds an enrolled server by its name, so it must not get another one.
-                if current.name != server.name && replica.state().acl().last_host_named(server.name.as_str()).is_some()
-                {
-                    continue;
-                }
-                match replica.admin().add_learner(current.clone()).await {
-                    Ok(()) if server.id == own.id => own_entry_term = Some(cluster.term),
-                    Ok(()) => {
-                        info!(server = %current.name, address = %current.address, "updated a server's Raft address")
-                    }
-                    Err(error) => debug!(server = %current.name, %error, "failed to update a server's Raft address"),
-                }
-                // The membership may have changed meanwhile, and a server that was removed must not be added again.
-                break;
-            }
-        }
-    }
-
     /// Returns a server's current name and address, if the last call to it succeeded.
-    fn verified_info(&self, server: &ServerInfo) -> Option<ServerInfo> {
+    pub(crate) fn verified_info(&self, server: &ServerInfo) -> Option<ServerInfo> {
         let responding_address =
             self.calls.lock().get(&server.id).filter(|history| history.failed == 0)?.responding_address?;
         let members = self.pool.members();

@@ -201,6 +201,28 @@ pub(super) fn has_datacenter(replica: &Replica) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::local_server::fixtures::start_local_server;
+    use crate::supervisor::fixtures::{TestLan, start_empty_replica, while_running};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bootstrap_waits_for_the_expected_servers_and_for_a_vote_given_to_another() {
+        let replica = start_empty_replica().await;
+        let mut lan = TestLan::default();
+        let local = start_local_server(&replica, &mut lan).await;
+        let voter = Arc::new(BootstrapVoter::default());
+        let expecting =
+            |bootstrap_expect| Bootstrapper { local: local.clone(), bootstrap_expect, voter: voter.clone() };
+
+        local.announce_tag("expect", Some("2".to_owned())).await;
+        while_running(expecting(2).wait_for_datacenter(), sleep(VOTE_BINDING_TIME * 3)).await;
+
+        local.announce_tag("expect", Some("1".to_owned())).await;
+        assert_eq!(voter.grant_vote("other", Instant::now()), BootstrapVote::Granted);
+        while_running(expecting(1).wait_for_datacenter(), sleep(VOTE_BINDING_TIME / 2)).await;
+        Box::pin(tokio::time::timeout(VOTE_BINDING_TIME, expecting(1).wait_for_datacenter())).await.unwrap();
+        assert_eq!(replica.cluster().servers.len(), 1);
+        Box::pin(replica.kill()).await;
+    }
 
     #[tokio::test]
     async fn bootstrap_vote_is_granted_to_one_server_at_a_time() {

@@ -145,3 +145,42 @@ async fn examine_failure(address: SocketAddr, reason: &str) -> JoinFinding {
         _ => JoinFinding::Unknown(format!("{address}: {reason}")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::supervisor::fixtures::{SERVER_TAGS, TestLan, gossip_address, server_info};
+
+    /// Returns the obstacle of node 1, after node `number` has joined it as a server with the additional `tags`.
+    async fn obstacle(number: u8, tags: &[(&str, &str)], finding: JoinFinding, waited: Duration) -> Option<String> {
+        let mut lan = TestLan::default();
+        let pool = lan.start(1, SERVER_TAGS).await;
+        lan.join(number, &[SERVER_TAGS, tags].concat()).await;
+        let bootstrap = LoneBootstrap { pool, retry_join: Vec::new(), own_address: gossip_address(1) };
+        bootstrap.find_obstacle(finding, waited, &server_info(1))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_bootstraps_only_if_no_cluster_can_exist() {
+        use JoinFinding::{NotRunning, Responded, Unknown};
+        let member: &[_] = &[(CLUSTER_TAG, "1")];
+        let rival: &[_] = &[("bootstrap", "1")];
+        let long = START_GRACE * 100;
+        let cases = [
+            (2, &[][..], Responded, Duration::ZERO, None),
+            (2, &[], NotRunning, START_GRACE / 2, Some("the other servers may be starting")),
+            (2, &[], NotRunning, START_GRACE, None),
+            (2, &[], Unknown("silent".to_owned()), long, Some("a cluster may already run at a join address")),
+            (2, member, Responded, long, Some("server n2 belongs to a cluster")),
+            (0, rival, Responded, long, Some("server n0 is configured to bootstrap too")),
+            (2, rival, Responded, Duration::ZERO, None),
+        ];
+        for (number, tags, finding, waited, expected) in cases {
+            let found = obstacle(number, tags, finding, waited).await;
+            match (&found, expected) {
+                (Some(found), Some(expected)) => assert!(found.starts_with(expected), "{found}"),
+                _ => assert_eq!(found.as_deref(), expected),
+            }
+        }
+    }
+}

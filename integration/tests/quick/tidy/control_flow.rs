@@ -31,7 +31,6 @@ const ROLE_READERS: &[&str] = &[
     "diagnosis/alerts.rs",
     "diagnosis/alerts/lost_services.rs",
     "federation/replica_log.rs",
-    "local_server/server_addresses.rs",
     // These keep keys and the CA outside the log, where a term cannot guard them.
     "identity/ca/agent_ca_store.rs",
     "identity/ca/rotation.rs",

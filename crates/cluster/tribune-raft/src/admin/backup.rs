@@ -40,8 +40,8 @@ impl ClusterAdmin {
     /// Returns the state, including every write acknowledged before the call. This is a linearizable read and costs at
     /// most one quorum round trip.
     pub async fn save_state(&self) -> Result<StateBackup, Error> {
-        let state = self.0.read(ReadConsistency::Consistent).await?;
-        let cluster = self.0.cluster();
+        let state = self.replica.read(ReadConsistency::Consistent).await?;
+        let cluster = self.replica.cluster();
         Ok(StateBackup { index: state.index(), state, term: cluster.term, servers: cluster.servers })
     }
 
@@ -81,8 +81,8 @@ impl ClusterAdmin {
     ) -> Result<(), ClusterAdminError> {
         self.raise_feature_level(&records).await?;
         let mark = self.prepare_mark(&records).await?;
-        let offload = self.0.0.offload;
-        let index = self.0.state().index();
+        let offload = self.replica.0.offload;
+        let index = self.replica.state().index();
         let PreparedRestore { id, chunks, state_bytes } =
             offload.run_blocking(move || prepare_restore(records, index)).await.map_err(preparation_error)??;
         let length: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
@@ -92,7 +92,7 @@ impl ClusterAdmin {
             )));
         }
 
-        self.0.check_memory_for_restore(length + state_bytes).await.map_err(ClusterAdminError::Invalid)?;
+        self.replica.check_memory_for_restore(length + state_bytes).await.map_err(ClusterAdminError::Invalid)?;
 
         self.propose_step(term, RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
@@ -112,13 +112,13 @@ impl ClusterAdmin {
             _ => None,
         });
         let Some(level) = level else { return Ok(()) };
-        self.0.propose(&Authority::unrestricted(), Command::RaiseFeatureLevel(level)).await?;
+        self.replica.propose(&Authority::unrestricted(), Command::RaiseFeatureLevel(level)).await?;
         Ok(())
     }
 
     /// Builds the mark that restoring these records leaves in the state.
     async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<RestoreMark, ClusterAdminError> {
-        let state = self.0.confirmed_state().await?;
+        let state = self.replica.confirmed_state().await?;
         let at = match records.first() {
             Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => index_after(*index)?,
             _ => Index(0),
@@ -134,7 +134,7 @@ impl ClusterAdmin {
         let begin = RestoreStep::Begin { id: id.clone() };
         let end = RestoreStep::End { id, length: 1, mark: RestoreMark::default() };
         for step in [begin, end] {
-            self.0.write_entry(None, Some(term), LogProposal::Restore(Arc::new(step), None)).await?;
+            self.replica.write_entry(None, Some(term), LogProposal::Restore(Arc::new(step), None)).await?;
         }
         Ok(())
     }
@@ -147,15 +147,17 @@ impl ClusterAdmin {
     ) -> Result<(), ClusterAdminError> {
         let is_end = matches!(step, RestoreStep::End { .. });
         let (_, reply) =
-            self.0.write_entry(None, term, LogProposal::Restore(Arc::new(step), author)).await.map_err(|error| {
-                match error {
-                    // Earlier steps have no effect until the final step is proposed.
-                    Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
-                        "the restore was interrupted and nothing was changed; try again: {reason}"
-                    )),
-                    other => other.into(),
-                }
-            })?;
+            self.replica.write_entry(None, term, LogProposal::Restore(Arc::new(step), author)).await.map_err(
+                |error| {
+                    match error {
+                        // Earlier steps have no effect until the final step is proposed.
+                        Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
+                            "the restore was interrupted and nothing was changed; try again: {reason}"
+                        )),
+                        other => other.into(),
+                    }
+                },
+            )?;
 
         match reply {
             ApplyResult::Restored(Ok(())) => Ok(()),

@@ -90,6 +90,24 @@ async fn propose_as_leader_rejects_stale_term() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_deposed_leader_changes_no_membership_through_its_successor() {
+    let cluster = Cluster::bootstrap(3).await;
+    let old = cluster.leader().await;
+    let new = cluster.follower().await;
+    let (of_old, _) = RecordingDuty::start(cluster.get(old), DutyBehavior::Continues);
+    let (of_new, _) = RecordingDuty::start(cluster.get(new), DutyBehavior::Continues);
+    of_old.wait_for(&["lead"]).await;
+    cluster.get(old).admin().transfer_leader(Some(&id(new))).await.unwrap();
+    of_new.wait_for(&["lead"]).await;
+
+    let ended = of_old.term(0);
+    assert_eq!(ended.admin().remove_server(&id(old)).await, Err(Error::Deposed(ended.number()).into()));
+    assert_eq!(cluster.get(new).cluster().servers.len(), 3);
+    assert_eq!(of_new.term(0).admin().remove_server(&id(old)).await, Ok(()));
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_duty_that_returns_rests_until_its_term_ends() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.get(cluster.leader().await);

@@ -84,9 +84,9 @@ struct CaComparisonSchedule {
 
 impl LeaderDuty for CaRotation {
     /// The term is not needed, because a rotation writes only to the CA files and the Raft configuration.
-    fn lead<'a>(&'a self, _: &'a LeaderTerm) -> BoxFuture<'a, ()> {
+    fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            tokio::join!(Box::pin(self.follow_expulsions()), Box::pin(self.complete_rotations()));
+            tokio::join!(Box::pin(self.follow_expulsions(term)), Box::pin(self.complete_rotations()));
         })
     }
 }
@@ -173,20 +173,20 @@ impl CaRotation {
         }
     }
 
-    async fn follow_expulsions(&self) {
+    async fn follow_expulsions(&self, term: &LeaderTerm) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.lock_out_expelled().await {
+            if let Err(error) = self.lock_out_expelled(term).await {
                 warn!(why = format!("{error:#}"), "failed to lock out an expelled server; retrying");
                 sleep(RETRY_PAUSE).await;
             }
         }
     }
 
-    async fn lock_out_expelled(&self) -> anyhow::Result<()> {
+    async fn lock_out_expelled(&self, term: &LeaderTerm) -> anyhow::Result<()> {
         let replica = &self.server.replica;
         // The key is replaced even if the removal has to wait for a quorum.
-        let removal = Box::pin(self.server.remove_expelled_servers()).await;
+        let removal = Box::pin(self.server.remove_expelled_servers(term)).await;
         let may_be_due = is_held_by_expelled(&self.builtin.current(), &replica.state());
         if may_be_due {
             // A new leader may lack the last entries of the log, or a rotation that its predecessor has started.

@@ -2,7 +2,7 @@
 
 use tracing::info;
 use tribune_core::NodeName;
-use tribune_raft::ClusterAdminError;
+use tribune_raft::{ClusterAdminError, LeaderTerm};
 
 use crate::local_server::LocalServer;
 
@@ -21,10 +21,10 @@ impl LocalServer {
     }
 
     /// Removes the expelled servers from the Raft configuration.
-    pub(crate) async fn remove_expelled_servers(&self) -> Result<(), ClusterAdminError> {
+    pub(crate) async fn remove_expelled_servers(&self, term: &LeaderTerm) -> Result<(), ClusterAdminError> {
         let mut expelled = self.replica.cluster().servers;
         expelled.retain(|member| self.replica.state().acl().is_expelled_server(member.server.name.as_str()));
-        let admin = self.replica.admin();
+        let admin = term.admin();
         for member in expelled {
             admin.prepare_removal(&member.server.id).await?;
             match admin.remove_server(&member.server.id).await {
