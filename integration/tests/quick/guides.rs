@@ -4,11 +4,10 @@ mod migration;
 mod parser;
 mod shortest_path;
 
-use crate::fixtures::guides::{
-    ALERTS, APPLICATIONS, ENROLLMENT, EXTERNAL_PKI, EXTERNAL_SERVICES, HTTP_API, KEY_REPLICATION, PRIMARY_LOSS,
-    PRODUCTION, README, SERVER_LOSS, TOUR, TUTORIAL, UPGRADE,
-};
-use crate::fixtures::page;
+use std::collections::BTreeSet;
+
+use crate::fixtures::migration_guides::{LIVE, OFFLINE, PORTS};
+use crate::fixtures::{guides, page};
 
 #[test]
 fn an_assertion_cannot_change_the_cluster() {
@@ -29,10 +28,8 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    let guides =
-        [README, TOUR, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
-    for page in guides.concat().iter().chain(APPLICATIONS).chain(EXTERNAL_SERVICES).chain(KEY_REPLICATION).chain(ALERTS)
-    {
-        assert!(!page::read(page).is_empty(), "{page} has no steps");
-    }
+    let steps = page::read_all();
+    let written: BTreeSet<&str> = steps.iter().map(|step| step.guide.as_str()).collect();
+    let run: BTreeSet<&str> = guides::ALL.concat().into_iter().chain([LIVE, PORTS, OFFLINE]).collect();
+    assert_eq!(written, run, "each guide of the manual needs a test, and a list in fixtures/guides.rs");
 }

@@ -1,6 +1,6 @@
 //! Counts the commands that lead from installed packages to failover between two datacenters.
 
-use crate::fixtures::shortest_path::{PAGES, steps};
+use crate::fixtures::shortest_path::{GUIDES, steps};
 
 /// The most commands that a reader may have to type, apart from registering the example service.
 const COMMANDS_MAX: usize = 12;
@@ -11,7 +11,7 @@ const HERE_DOCUMENT: &str = " <<'END'";
 #[test]
 fn the_shortest_path_has_at_most_twelve_commands_and_copies_only_invitations() {
     let mut count = 0;
-    for step in PAGES.into_iter().flat_map(steps) {
+    for step in GUIDES.into_iter().flat_map(steps) {
         assert!(step.given.is_empty(), "the shortest path has hidden steps: {:?}", step.given);
         let commands = commands(&step.script);
         for command in &commands {

@@ -40,7 +40,7 @@ fn the_page_describes_every_command() {
 
     let mut universal = connection.clone();
     universal.retain(|row| sections.clone().all(|rows| rows.contains(row)));
-    Page::read("cli.md").expect_regions(|region| match region.trim() {
+    Page::read("commands.md").expect_regions(|region| match region.trim() {
         "index" => commands[0].render_index(),
         "connection" => render_options(&connection),
         "commands" => commands[1..].iter().map(|command| command.render(&universal)).collect(),

@@ -16,7 +16,7 @@ use tribune_core::CheckSpec;
 
 use super::page::{Page, cells};
 
-const PAGE: &str = "services.md";
+const PAGE: &str = "services-and-checks.md";
 
 /// A key that no object has.
 const UNKNOWN: &str = "?";

@@ -77,5 +77,5 @@ fn follow_with_default_consul(name: &str, mut steps: Vec<Step>) {
         }
     }
     steps.retain(|step| !step.script.is_empty());
-    start_lab(name, DC1).follow("default-consul.md", &steps);
+    start_lab(name, DC1).follow("default-consul", &steps);
 }

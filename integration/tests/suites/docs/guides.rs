@@ -26,20 +26,22 @@ pub(crate) const DC1: &str = "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.1.1
 const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
 pub(crate) const NEW_HOST: &str = "web2=10.0.1.22";
 
-/// Runs all steps of `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
-fn follow(name: &str, hosts: &str, installed: &Program, pages: &[&str]) {
+/// Runs all steps of `guides` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
+fn follow(name: &str, hosts: &str, installed: &Program, guides: &[&str]) {
     let lab = Lab::start(name, hosts, installed);
-    pages.iter().for_each(|page| lab.follow(page, &page::read(page)));
+    for guide in guides {
+        lab.follow(guide, &page::read(guide));
+    }
 }
 
-/// Runs `pages` without their optional sections.
-fn follow_required(name: &str, hosts: &str, pages: &[&str]) {
+/// Runs `guides` without their optional sections.
+fn follow_required(name: &str, hosts: &str, guides: &[&str]) {
     let lab = Lab::start(name, hosts, BINARY);
-    for page in pages {
-        let mut steps = page::read(page);
+    for guide in guides {
+        let mut steps = page::read(guide);
         steps.retain(|step| !step.is_optional);
         if !steps.is_empty() {
-            lab.follow(page, &steps);
+            lab.follow(guide, &steps);
         }
     }
 }

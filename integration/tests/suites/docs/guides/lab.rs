@@ -54,29 +54,29 @@ impl Lab {
         lab
     }
 
-    /// Runs the fixture of a page, and then each step on each of its hosts.
-    pub(crate) fn follow(&self, page: &str, steps: &[Step]) {
+    /// Runs the fixture of a guide, and then each step on each of its hosts.
+    pub(crate) fn follow(&self, guide: &str, steps: &[Step]) {
         let succeeds = |succeeded: bool, _: &str| succeeded;
-        self.run(page, &[&steps[0].hosts[0], page, "fixture"], false, succeeds);
+        self.run(guide, &[&steps[0].hosts[0], guide, "fixture"], false, succeeds);
         for step in steps {
             for name in &step.given {
-                let location = format!("{name} before {page}:{}", step.line);
-                self.run(&location, &[&step.hosts[0], page, "given", name], false, succeeds);
+                let location = format!("{name} before {}:{}", step.page, step.line);
+                self.run(&location, &[&step.hosts[0], guide, "given", name], false, succeeds);
             }
             for host in &step.hosts {
-                let location = format!("{page}:{} on {host}", step.line);
+                let location = format!("{}:{} of {guide} on {host}", step.page, step.line);
                 if let Some(terminal) = &step.interrupt {
-                    self.run(&location, &[host, page, "interrupt", terminal], false, succeeds);
+                    self.run(&location, &[host, guide, "interrupt", terminal], false, succeeds);
                 }
                 let arguments: &[&str] = match &step.terminal {
-                    Some(terminal) => &[host, page, "terminal", terminal, &step.script],
-                    None => &[host, page, "block", &step.script],
+                    Some(terminal) => &[host, guide, "terminal", terminal, &step.script],
+                    None => &[host, guide, "block", &step.script],
                 };
                 self.run(&location, arguments, step.retry, |succeeded, output| {
                     succeeded != step.fails && step.expected.iter().all(|text| output.contains(text))
                 });
                 for StepAssertion { name, retry } in &step.assertions {
-                    self.run(&format!("{name} after {location}"), &[host, page, "assert", name], *retry, succeeds);
+                    self.run(&format!("{name} after {location}"), &[host, guide, "assert", name], *retry, succeeds);
                 }
             }
         }

@@ -1,4 +1,4 @@
-# Runs one action in the reader's login shell: shell.sh PAGE ACTION [ARGUMENT...]
+# Runs one action in the reader's login shell: shell.sh GUIDE ACTION [ARGUMENT...]
 set -Eeo pipefail
 
 # For assertions. `! command` would not stop a script, and would accept a command that was not run.
@@ -47,11 +47,11 @@ no_write_is_lost() {
     echo "writes: $(grep -c . <<<"$written") acknowledged, $(grep -c . "$LAB/logs.d/writer" || true) failed"
 }
 
-# Each page starts with a new shell, so it cannot depend on variables that another page has set.
+# Each guide starts with a new shell, so it cannot depend on variables that another guide has set.
 cd
-state=$HOME/.shell-${1//\//-}
+state=$HOME/.shell-$1
 if [ -e "$state" ]; then . "$state"; fi
-functions=$LAB/pages/$(basename "$1" .md).sh
+functions=$LAB/pages/$1.sh
 
 trap 'echo "exit status $?: $BASH_COMMAND" >&2' ERR
 case $2 in

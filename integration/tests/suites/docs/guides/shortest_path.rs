@@ -2,13 +2,13 @@
 
 use super::lab::Lab;
 use super::{BINARY, DC1, DC2};
-use crate::fixtures::shortest_path::{PAGES, steps};
+use crate::fixtures::shortest_path::{GUIDES, steps};
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_shortest_path_alone_leads_to_failover_by_name() {
     let lab = Lab::start("shortest-path", &format!("{DC1} {DC2}"), BINARY);
-    for page in PAGES {
-        lab.follow(page, &steps(page));
+    for guide in GUIDES {
+        lab.follow(guide, &steps(guide));
     }
 }

@@ -98,7 +98,7 @@ impl<'a> HubOperator<'a> {
     pub(super) fn use_commands(&self) {
         let entry = json!({"Kind": "sameness-group", "Name": "other", "Meta": {"secret": LOCAL}});
         fs::write(self.agent.dir().join("secret.json"), entry.to_string()).unwrap();
-        let reference = reference("cli.md");
+        let reference = reference("commands.md");
         let usage = Regex::new(r"(?m)^tribune ([a-z -]+) \[OPTIONS\]").unwrap();
         assert!(usage.find_iter(&reference).count() > 80);
         for section in reference.split("\n##") {

@@ -1,4 +1,4 @@
-# The fixture and the assertion for README.md. See fixtures/page.rs.
+# The fixture and the assertion for the guide "README". See fixtures/page.rs.
 
 # The reader's application, as the unit "web". It is not transient, so that it can be stopped repeatedly.
 fixture() {

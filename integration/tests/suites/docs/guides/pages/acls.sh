@@ -1,4 +1,4 @@
-# The fixture and the assertions for docs/operations/acls.md. See fixtures/page.rs.
+# The fixture and the assertions for the guide "acls". See fixtures/page.rs.
 
 fixture() {
     cp ~/tribune/dc1.token ~/lost.token

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/backup.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "backup". See fixtures/page.rs.
 
 # recovery.sh expects this key in the backup and in the snapshot.
 fixture() {

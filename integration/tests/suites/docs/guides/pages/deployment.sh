@@ -1,4 +1,4 @@
-# The assertions for docs/operations/deployment.md. See fixtures/page.rs.
+# The assertions for the guide "deployment". See fixtures/page.rs.
 
 secured() {
     [ "$(tribune operator raft list-peers | grep -c true)" = 3 ]

@@ -1,4 +1,4 @@
-# The assertions for docs/operations/dns-forwarding.md. See fixtures/page.rs.
+# The assertions for the guide "dns-forwarding". See fixtures/page.rs.
 
 programs_resolve_services() {
     getent hosts web.service.consul | grep 10.0.1.21

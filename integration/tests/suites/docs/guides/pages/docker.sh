@@ -1,4 +1,4 @@
-# The hidden steps for docs/operations/docker.md. See fixtures/page.rs.
+# The hidden steps for the guide "docker". See fixtures/page.rs.
 
 # Creates what Docker would for a container with `--dns 172.17.0.1`, after the agent and dnsmasq have started.
 docker_has_started() {

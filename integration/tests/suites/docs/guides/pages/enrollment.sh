@@ -1,4 +1,4 @@
-# The assertions for docs/operations/enrollment.md. See fixtures/page.rs.
+# The assertions for the guide "enrollment". See fixtures/page.rs.
 
 new_host_is_a_member() {
     tribune catalog nodes | grep web2

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/external-pki.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "external-pki". See fixtures/page.rs.
 
 secured() {
     for address in 10.0.1.11 10.0.1.21 10.0.2.11; do tribune status -http-addr="https://$address:8501" >/dev/null; done

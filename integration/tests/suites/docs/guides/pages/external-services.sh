@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/external-services.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "external-services". See fixtures/page.rs.
 
 # serve UNIT PORT: starts a stand-in on the host that has no agent.
 serve() {

@@ -1,5 +1,5 @@
-# The hidden steps and the assertions for docs/operations/failed-checks.md. See fixtures/page.rs.
-# The assertions ask the resolver that dns-forwarding.md has set up, so they also show that it caches no stale answer.
+# The hidden steps and the assertions for the guide "failed-checks". See fixtures/page.rs.
+# The assertions ask the resolver that the guide "dns-forwarding" has set up, so they also show that it caches no stale answer.
 
 application_has_crashed() {
     kill -KILL -- "-$(cat ~/.terminal-web)"

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/federation.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "federation". See fixtures/page.rs.
 
 plain_names_are_local() {
     ssh server6 dig @127.0.0.1 -p 8600 db.service.consul | grep NXDOMAIN

@@ -1,4 +1,4 @@
-# The hidden steps for docs/operations/key-replication.md. See fixtures/page.rs.
+# The hidden steps for the guide "key-replication". See fixtures/page.rs.
 
 link_is_cut() {
     for host in server4 server5 server6; do ssh "$host" sudo ip route add blackhole 10.0.1.0/24; done

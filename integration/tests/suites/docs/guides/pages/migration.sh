@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/consul/migration.md and migration-ports.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "migration" and the guide "migration-ports". See fixtures/page.rs.
 
 shared=$LAB/applications
 

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/consul/offline-migration.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "offline-migration". See fixtures/page.rs.
 
 fixture() {
     bash "$LAB/consul.sh"

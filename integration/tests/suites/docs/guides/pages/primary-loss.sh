@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/primary-loss.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "primary-loss". See fixtures/page.rs.
 
 primary_is_lost() {
     ssh server1 sudo cat /etc/tribune.d/management.token >~/lost.token

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/recovery.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "recovery". See fixtures/page.rs.
 
 state_has_changed() {
     ssh web1 tribune services register -token="$(cat ~/tribune/web.token)" -name=web -id=web-later -port=8081

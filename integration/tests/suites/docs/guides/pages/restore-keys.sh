@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/restore-keys.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "restore-keys". See fixtures/page.rs.
 # shellcheck shell=bash
 
 prefix_is_deleted() {

@@ -1,4 +1,4 @@
-# The hidden steps and the assertions for docs/operations/server-loss.md. See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "server-loss". See fixtures/page.rs.
 
 first_server_is_lost() {
     ssh server1 sudo tribune kv put drill/canary original

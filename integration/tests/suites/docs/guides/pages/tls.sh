@@ -1,4 +1,4 @@
-# The assertions for docs/operations/tls.md. See fixtures/page.rs.
+# The assertions for the guide "tls". See fixtures/page.rs.
 
 old_key_is_gone() {
     keys=$(tribune keyring -list)

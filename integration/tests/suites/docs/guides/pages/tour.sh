@@ -1,4 +1,4 @@
-# The fixture for docs/getting-started/tour.md. See fixtures/page.rs.
+# The fixture for the guide "tour". See fixtures/page.rs.
 
 # The reader has only the binary that Cargo has built, and cannot become root. The systemd unit stays installed, because
 # the tour must not try to use it.

@@ -1,4 +1,4 @@
-# The fixture and the assertions for docs/getting-started/tutorial.md. See fixtures/page.rs.
+# The fixture and the assertions for the guide "tutorial". See fixtures/page.rs.
 
 fixture() {
     sudo rm /usr/bin/setpriv-root

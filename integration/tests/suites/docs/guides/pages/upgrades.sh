@@ -1,4 +1,4 @@
-# The fixture and the assertions for docs/operations/upgrades.md. See fixtures/page.rs.
+# The fixture and the assertions for the guide "upgrades". See fixtures/page.rs.
 
 fixture() {
     ln -s "$LAB/tribune-new" ~/tribune/

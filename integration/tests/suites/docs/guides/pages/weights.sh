@@ -1,4 +1,4 @@
-# The assertions for docs/operations/weights.md. See fixtures/page.rs.
+# The assertions for the guide "weights". See fixtures/page.rs.
 
 canary_gets_a_tenth() {
     local count=0 answer n
