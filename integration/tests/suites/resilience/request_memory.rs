@@ -1,7 +1,7 @@
 //! Measures the memory of a server and a client agent under the most expensive requests to every route.
 //!
 //! The routes come from the route table and the parameters from the sources, so a new one is covered without an edit
-//! here. The limits are those of "Resource limits" in SECURITY.md.
+//! here. The limits are those of `docs/reference/limits.md`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;

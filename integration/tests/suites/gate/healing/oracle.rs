@@ -137,7 +137,8 @@ impl Oracle {
         acknowledged.range(..=seen.generation).next_back().copied().unwrap_or(0)
     }
 
-    /// Returns whether a provisional catalog explains older data, as `docs/concepts/consistency.md` allows.
+    /// Returns whether a provisional catalog explains older data, as the manual allows in
+    /// `docs/guarantees/outages-and-partitions.md`.
     fn may_go_back(&self, reader: Reader, before: &Reply, answer: &Answer) -> bool {
         if !reader.accepts_stale() {
             return false;
