@@ -1,4 +1,4 @@
-//! Checks the tables of `services.md` against the decoder of definitions, and validates the page's examples.
+//! Checks the tables of `services-and-checks.md` against the decoder of definitions, and validates the page's examples.
 //!
 //! The decoder lists the fields of an object when it rejects an unknown one, so no list is kept here. A marker
 //! `<!-- fields: service -->` or `<!-- fields: check -->` says whose fields the next table has.

@@ -2,6 +2,9 @@
 
 canary_gets_a_tenth() {
     local count=0 answer n
+    # HAProxy divides these weights by 256, so they must reach it unscaled.
+    answer=$(dig +short @127.0.0.1 -p 8600 web.service.consul SRV)
+    [[ $answer = *"1 2304 8080 web1.node"* && $answer = *"1 256 8080 web2.node"* ]] || return 1
     for ((n = 0; n < 300; n++)); do
         answer=$(dig +short @127.0.0.1 -p 8600 web.service.consul)
         if [[ $answer = 10.0.1.22* ]]; then count=$((count + 1)); fi
