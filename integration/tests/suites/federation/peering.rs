@@ -1,5 +1,5 @@
 //! What a client written for cluster peering reads at a restricted datacenter. It expects the responses of two
-//! peered Consul 1.21.4 clusters, except for the differences in `docs/consul/peering.md`.
+//! peered Consul 1.21.4 clusters, except for the differences in `docs/reference/consul-compatibility.md`.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};

@@ -23,13 +23,15 @@ use tribune_core::{CheckSpec, Command, DatacenterName};
 #[test]
 fn only_the_documented_fields_are_ignored() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = fs::read_to_string(root.join("../../../docs/consul/request-fields.md")).unwrap();
+    let page = fs::read_to_string(root.join("../../../docs/reference/consul-compatibility.md")).unwrap();
+    let (_, rest) = page.split_once("\n### Ignored fields\n").unwrap();
+    let section = rest.split("\n#").next().unwrap();
     let objects: Vec<Value> =
         serde_json::from_slice(&fs::read(root.join("testdata/request-objects.json")).unwrap()).unwrap();
     let names = names_in_sources(&root.join("src"));
     for object in &objects {
         let start = format!("| {} | ", object["name"].as_str().unwrap());
-        let cell = page.lines().find_map(|line| line.strip_prefix(&start)?.split('|').next()).unwrap_or_default();
+        let cell = section.lines().find_map(|line| line.strip_prefix(&start)?.split('|').next()).unwrap_or_default();
         let documented: BTreeSet<&str> = cell.split('`').skip(1).step_by(2).collect();
 
         // An object that tolerates unknown fields comes with the list of Consul's.

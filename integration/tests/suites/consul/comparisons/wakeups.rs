@@ -2,7 +2,7 @@
 //!
 //! Each write goes to Consul first. If it concerns the subject of a query and moves its index there, a watcher of
 //! Tribune must return, and the index of a plain read must rise. A watcher of another subject must keep waiting. The
-//! exceptions are read from `docs/consul/blocking-queries.md`, and each must occur.
+//! exceptions are read from `docs/reference/consul-compatibility.md`, and each must occur.
 
 mod differences;
 mod registry;

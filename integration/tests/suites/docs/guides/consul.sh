@@ -1,4 +1,4 @@
-# Builds the Consul datacenter from which the migration guides in docs/consul start. Runs on the host "admin".
+# Builds the Consul datacenter from which the migration guides in docs/migrate start. Runs on the host "admin".
 #
 # With the argument "federated", there is a secondary datacenter too, and client agents use auto_encrypt.
 set -euo pipefail
