@@ -179,7 +179,7 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
     assert!(!journal.windows(key.len()).any(|bytes| bytes == key.as_bytes()));
 }
 
-/// Follows "Rebuild a datacenter" in `docs/operations/external-pki-operations.md`.
+/// Follows "Back up and rebuild" in `docs/deploy/external-pki.md`.
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn a_rebuilt_datacenter_keeps_its_root_with_a_copy_of_the_file() {
