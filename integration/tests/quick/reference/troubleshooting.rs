@@ -7,10 +7,8 @@ const PLACEHOLDER: &str = "...";
 
 #[test]
 fn quoted_messages_occur_in_the_sources() {
-    let page = fs::read_to_string(crate::repository().join("docs/operations/troubleshooting.md")).unwrap();
-    let pki_page = fs::read_to_string(crate::repository().join("docs/operations/external-pki.md")).unwrap();
-    let (_, pki_section) = pki_page.split_once("\n## Troubleshooting\n").unwrap();
-    let headings = page.lines().chain(pki_section.lines()).filter(|line| line.starts_with("### "));
+    let page = fs::read_to_string(crate::repository().join("docs/operate/troubleshoot.md")).unwrap();
+    let headings = page.lines().filter(|line| line.starts_with("### "));
     let messages: Vec<_> = headings.flat_map(|heading| heading.split('`').skip(1).step_by(2)).collect();
     assert!(messages.len() >= 30, "found only {} messages; has the format of the page changed?", messages.len());
 

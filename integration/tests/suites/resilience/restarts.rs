@@ -1,4 +1,4 @@
-//! Rolling restarts under load, by the procedure in `docs/operations/upgrades.md`, and with `leave` or SIGKILL.
+//! Rolling restarts under load, by the procedure in `docs/operate/upgrade.md`, and with `leave` or SIGKILL.
 
 mod load;
 

@@ -108,7 +108,7 @@ impl SoakSite {
         RESTARTED.into_iter().for_each(|number| self.restart(number));
     }
 
-    /// Restarts an agent as `docs/operations/upgrades.md` describes.
+    /// Restarts an agent as `docs/operate/upgrade.md` describes.
     fn restart(&mut self, number: usize) {
         let machine = &mut self.machines[number];
         machine.stop();

@@ -17,10 +17,7 @@ use tribune_integration::{
     long_election_timeout,
 };
 
-const GUIDE: &str = concat!(
-    include_str!("../../../../../docs/operations/monitoring.md"),
-    include_str!("../../../../../docs/operations/external-pki-monitoring.md")
-);
+const GUIDE: &str = include_str!("../../../../../docs/operate/monitor-and-alert.md");
 const METRICS_REFERENCE: &str = include_str!("../../../../../docs/reference/metrics.md");
 const ALERTS: &str = include_str!("../../../../../configs/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../../configs/monitoring/grafana-dashboard.json");
@@ -208,7 +205,7 @@ fn create_credentials(federation: &Federation) -> PathBuf {
     let authority = federation.authority().client("dc1").unwrap().authority;
     let directory = authority.parent().unwrap();
     fs::write(directory.join("metrics-policy.hcl"), code_block("hcl", "agent_prefix")).unwrap();
-    let script = format!("tribune() {{ \"$0\" \"$@\"; }}\n{}", code_block("console", "$ ")).replace("\n$ ", "\n");
+    let script = format!("tribune() {{ \"$0\" \"$@\"; }}\n{}", code_block("sh", "tribune acl policy"));
     let output = Command::new("bash")
         .args(["-e", "-o", "pipefail", "-c", &script])
         .arg(Program::Tribune.path().unwrap())

@@ -11,13 +11,13 @@ use tribune_integration::{Client, free_port};
 
 use super::{WebhookReceiver, leader_of};
 
-const GUIDE: &str = include_str!("../../../../../docs/operations/alerts.md");
+const GUIDE: &str = include_str!("../../../../../docs/operate/monitor-and-alert.md");
 
 /// Returns the guide's configuration without its delays, with `pager` in the place of PagerDuty and `others` in that of
 /// the default receiver.
 fn configuration(pager: &WebhookReceiver, others: &WebhookReceiver) -> String {
-    let block = GUIDE.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-    let block = block.replace("route:\n", "route:\n  group_wait: 1s\n  group_interval: 1s\n");
+    let block = GUIDE.split("```").find_map(|block| block.strip_prefix("yaml\nroute:\n")).unwrap();
+    let block = format!("route:\n  group_wait: 1s\n  group_interval: 1s\n{block}");
     let block = block.replace("http://10.0.0.10:9000/", &format!("http://{}/", others.address));
     format!("global: {{pagerduty_url: 'http://{}/'}}\n{block}", pager.address)
 }
