@@ -33,7 +33,7 @@ fn decoded_enums_have_the_listed_variants() {
     let removed: Vec<_> = listed.difference(&found).collect();
     assert!(
         added.is_empty() && removed.is_empty(),
-        "the previous release may be unable to decode this: follow \"Change a format\" in CONTRIBUTING.md, then run \
+        "the previous release may be unable to decode this: follow docs/develop/change-a-format.md, then run \
          UPDATE=1 cargo test --test quick formats::enums\nadded: {added:#?}\nremoved: {removed:#?}"
     );
 }
