@@ -1,4 +1,4 @@
-//! Generates `cli.md` from the help of every command.
+//! Generates `commands.md` from the help of every command.
 
 use super::page::{Page, escape};
 
