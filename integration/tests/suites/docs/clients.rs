@@ -1,7 +1,12 @@
 //! Unmodified third-party clients that the manual documents, and the long tests of the web UI.
 
 mod browser;
+mod consul_template;
 mod haproxy;
+mod host_name;
 mod monitoring;
+mod nginx;
+mod patroni;
 pub(crate) mod prometheus;
+mod snippet;
 mod system_resolvers;

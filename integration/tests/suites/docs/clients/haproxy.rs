@@ -4,15 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
 use serde_json::json;
-use tribune_integration::{Client, Request, TestNode, eventually, free_port};
+use tribune_integration::{Backend, Client, Request, TestNode, eventually, free_port};
 
+use super::snippet::{Snippet, read_page};
+use crate::LIMIT;
 use crate::gate::clients::fleet::{Fleet, HEALTHY_COUNT};
-use crate::{LIMIT, repository};
 
 /// The alternatives that the guide describes, as replacements in its configuration.
 const SMALLER_PAYLOAD: (&str, &str) = ("accepted_payload_size 65535", "accepted_payload_size 8192");
@@ -29,6 +30,46 @@ fn haproxy_follows_100_instances_and_never_removes_a_healthy_one() {
     fleet.churn(|fleet| proxies.iter().for_each(|proxy| proxy.assert_follows(fleet)));
 }
 
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn the_canary_of_the_manual_gets_a_tenth_through_haproxy() {
+    let page = read_page("use/zones-standbys-and-weights.md");
+    let (_, section) = page.split_once("# Release a canary\n").unwrap();
+    let weight = Regex::new(r"passing = ([0-9]+)").unwrap();
+    let weights: Vec<u16> = weight.captures_iter(section).map(|found| found[1].parse().unwrap()).collect();
+    let [one, other, ..] = weights[..] else { panic!("the section sets only the weights {weights:?}") };
+    let percent = canary_percent(one.max(other), one.min(other));
+    assert!((9..=11).contains(&percent), "with the weights {weights:?}, the canary gets {percent}%");
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn haproxy_treats_weights_of_9_and_1_as_equal() {
+    let percent = canary_percent(9, 1);
+    assert!((49..=51).contains(&percent), "the canary gets {percent}%");
+}
+
+/// Returns how many of 100 requests reach the canary. Round robin is not random, so only its starting point varies.
+fn canary_percent(stable_weight: u16, canary_weight: u16) -> usize {
+    let node = TestNode::start().unwrap();
+    let backends = [("stable", stable_weight), ("canary", canary_weight)].map(|(name, weight)| {
+        let backend = Backend::start(name, Ipv4Addr::LOCALHOST).unwrap();
+        let registration = json!({
+            "ID": name, "Name": "web", "Address": backend.address().ip(), "Port": backend.address().port(),
+            "Weights": {"Passing": weight, "Warning": 1},
+        });
+        node.put("/v1/agent/service/register", &registration).unwrap();
+        backend
+    });
+
+    let proxy = Haproxy::start(&Client::find("haproxy").unwrap(), &node, "service.consul", None);
+    for backend in &backends {
+        let is_used = || Ok(proxy.serving_backend().as_deref() == Some(backend.name()));
+        eventually("HAProxy uses the instance", LIMIT, is_used).unwrap();
+    }
+    (0..100).filter(|_| proxy.serving_backend().unwrap() == "canary").count()
+}
+
 struct Haproxy {
     _program: Client,
     configuration: String,
@@ -42,11 +83,11 @@ impl Haproxy {
         let dns = agent.dns().to_string();
         let bind = frontend.to_string();
         let addresses = [(":8080", bind.as_str()), ("127.0.0.1:8600", dns.as_str()), ("service.consul", domain)];
-        let mut configuration = configuration_from_guide();
+        let mut configuration = Snippet::find("integrations/haproxy.md", "frontend www");
         for (from, to) in addresses.into_iter().chain(alternative) {
-            assert!(configuration.contains(from), "the guide's configuration lacks {from:?}");
-            configuration = configuration.replace(from, to);
+            configuration = configuration.with(from, to);
         }
+        let configuration = configuration.text().to_owned();
 
         let file = agent.dir().join(format!("haproxy-{}.cfg", frontend.port()));
         fs::write(&file, &configuration).unwrap();
@@ -97,10 +138,4 @@ impl Haproxy {
         let response = Request::new("GET", "/").send(self.frontend).ok()?;
         (response.status == 200).then(|| response.text())
     }
-}
-
-fn configuration_from_guide() -> String {
-    let guide = fs::read_to_string(repository().join("docs/integrations/haproxy.md")).unwrap();
-    let (_, block) = guide.split_once("```text\n").unwrap();
-    block.split_once("```").unwrap().0.to_owned()
 }
