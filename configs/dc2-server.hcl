@@ -25,7 +25,7 @@ verify_incoming        = true
 verify_outgoing        = true
 verify_server_hostname = true
 
-# The policies and global tokens are copied from dc1; see docs/operations/external-pki-federation.md.
+# The policies and global tokens are copied from dc1; see docs/deploy/external-pki.md.
 acl {
   enabled        = true
   default_policy = "deny"

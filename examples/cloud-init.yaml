@@ -1,6 +1,6 @@
 #cloud-config
 # User data for the hosts of an autoscaling group, on Debian or Ubuntu. Each host installs Tribune and enrolls as a
-# client agent under its host name. docs/operations/provisioning.md explains how to fill in the three @NAMES@.
+# client agent under its host name. docs/deploy/provision-a-fleet.md explains how to fill in the three @NAMES@.
 
 write_files:
   - path: /etc/tribune.d/group.invitation

@@ -2,7 +2,7 @@
 #
 #   TRIBUNE_IMAGE=ghcr.io/OWNER/REPOSITORY:0.2.0 docker compose -f examples/compose.yaml up --wait
 #
-# docs/getting-started/install.md shows how to use them.
+# docs/start/install.md shows how to use them.
 name: tribune
 
 x-tribune: &tribune

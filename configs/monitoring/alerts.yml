@@ -1,5 +1,5 @@
 # Prometheus alert rules for Tribune. They expect the job name "tribune" and the target labels "dc" and "role" from
-# docs/operations/monitoring.md, which also says how to respond to each alert.
+# docs/operate/monitor-and-alert.md, which also says how to respond to each alert.
 #
 # consul_autopilot_failure_tolerance is NaN except on the leader, so comparing it with ">= 0" selects the leader.
 groups:

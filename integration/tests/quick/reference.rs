@@ -2,10 +2,13 @@
 //!
 //! The permissions in `routes.md` are checked by a unit test next to the route table.
 
+mod budgets;
 mod cli;
 mod configuration;
 mod definitions;
+mod limits;
 mod links;
+mod markdown;
 mod metrics;
 mod page;
 mod routes;

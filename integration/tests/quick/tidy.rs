@@ -439,12 +439,11 @@ fn the_threat_model_names_tests_that_exist() {
     }
 
     let sources = read_sources(&repository().join("crates")) + &read_sources(&repository().join("integration/tests"));
-    let text = fs::read_to_string(repository().join("SECURITY.md")).unwrap();
-    let model = text.split("\n## ").find(|section| section.starts_with("Threat model")).unwrap();
-    let cells = model.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("| `"));
+    let claims = fs::read_to_string(repository().join("integration/security-claims.md")).unwrap();
+    let cells = claims.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("| `"));
     let tests: Vec<&str> = cells.flat_map(|(_, cell)| cell.split("`, `")).collect();
     let missing: Vec<_> = tests.iter().filter(|test| !sources.contains(&format!("fn {test}()"))).collect();
-    assert!(missing.is_empty(), "SECURITY.md names tests that do not exist: {missing:?}");
+    assert!(missing.is_empty(), "security-claims.md names tests that do not exist: {missing:?}");
     assert!(tests.len() > 30, "only {} tests were found", tests.len());
 }
 

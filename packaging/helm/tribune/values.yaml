@@ -1,4 +1,4 @@
-# docs/operations/kubernetes.md and docs/operations/kubernetes-sync.md explain these values.
+# docs/deploy/kubernetes.md explains these values.
 
 # For `condition: tribune.enabled` in a parent chart.
 enabled: true

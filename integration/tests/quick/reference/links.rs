@@ -1,10 +1,12 @@
-//! Checks the relative links in the manual and in the top-level Markdown files, the book's table of contents,
-//! and the sections that messages name.
+//! Checks the relative links in the documents, the book's table of contents, and the pages and sections that the
+//! program, the packages and the examples name.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use regex::Regex;
+
+use super::markdown::{documents, files_below, is_markdown, manual_pages, prose_lines};
 
 /// Not a file: from the top-level README, GitHub resolves this to a page of the repository, whoever owns it.
 const LATEST_RELEASE: &str = "../../releases/latest";
@@ -12,7 +14,7 @@ const LATEST_RELEASE: &str = "../../releases/latest";
 #[test]
 fn relative_links_and_anchors_resolve() {
     let mut broken = Vec::new();
-    for page in markdown_files(&crate::repository()).into_iter().chain(manual_pages()) {
+    for page in documents() {
         for link in relative_links(&page) {
             if link == LATEST_RELEASE && page == crate::repository().join("README.md") {
                 continue;
@@ -38,6 +40,24 @@ fn the_table_of_contents_lists_every_page() {
 }
 
 #[test]
+fn paths_of_the_manual_lead_to_pages() {
+    let path = Regex::new(r"\bdocs/[\w/-]+\.(md|yaml)\b").unwrap();
+    let mut count = 0;
+    let mut broken = Vec::new();
+    for file in files_below(&crate::repository()) {
+        let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
+        for found in path.find_iter(&text) {
+            count += 1;
+            if !crate::repository().join(found.as_str()).exists() {
+                broken.push(format!("{}: {}", file.display(), found.as_str()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "these pages do not exist: {broken:#?}");
+    assert!(count > 20, "only {count} paths were found");
+}
+
+#[test]
 fn messages_name_sections_that_exist() {
     let lines: Vec<_> = manual_pages().iter().flat_map(|page| prose_lines(page)).collect();
     let headings: Vec<_> =
@@ -51,45 +71,6 @@ fn messages_name_sections_that_exist() {
         }
     }
     assert!(count > 5, "only {count} references were found");
-}
-
-fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
-}
-
-fn is_markdown(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "md")
-}
-
-fn markdown_files(directory: &Path) -> Vec<PathBuf> {
-    entries(directory).filter(|path| is_markdown(path)).collect()
-}
-
-fn manual_pages() -> Vec<PathBuf> {
-    let mut pending = vec![crate::repository().join("docs")];
-    let mut pages = Vec::new();
-    while let Some(directory) = pending.pop() {
-        pages.extend(markdown_files(&directory));
-        pending.extend(entries(&directory).filter(|path| path.is_dir()));
-    }
-    pages
-}
-
-/// Returns the lines of a page outside fenced code blocks and HTML comments that start a line.
-fn prose_lines(page: &Path) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut in_code = false;
-    let mut in_comment = false;
-    for line in fs::read_to_string(page).unwrap().lines() {
-        if in_comment || (!in_code && line.trim_start().starts_with("<!--")) {
-            in_comment = !line.contains("-->");
-        } else if line.trim_start().starts_with("```") {
-            in_code = !in_code;
-        } else if !in_code {
-            lines.push(line.to_owned());
-        }
-    }
-    lines
 }
 
 /// Returns the targets of inline links, images and link definitions, except those with a URL scheme.

@@ -50,6 +50,17 @@ impl Page {
     }
 }
 
+/// Returns a page without its generated regions, and without the table rows that tests require of it.
+pub(crate) fn without_generated_text(text: &str) -> String {
+    let mut parts = text.split(REGION_START);
+    let mut written = parts.next().unwrap().to_owned();
+    for part in parts {
+        written += part.split_once(REGION_END).expect("a generated region has an end marker").1;
+    }
+    let is_required_row = |line: &str| line.starts_with("| `consul_") || line.contains("| `/");
+    written.split_inclusive('\n').filter(|line| !is_required_row(line)).collect()
+}
+
 /// Returns the trimmed cells of a table row, or nothing for any other line.
 pub(crate) fn cells(line: &str) -> Vec<&str> {
     let row = line.trim_end().strip_prefix('|').and_then(|row| row.strip_suffix('|'));
