@@ -7,6 +7,10 @@
 //!
 //! The web UI has an additional thread of its own (`listeners/web_ui.rs`).
 //!
+//! A lone write therefore changes runtimes twice on the leader, and tokio wakes a second worker whenever two tasks are
+//! ready. A single consensus thread would save those wake-ups, but a long batch would then delay heartbeats. A single
+//! request thread, or `SCHED_BATCH` for the log and consensus threads, gains no more than the noise.
+//!
 //! [`crate::Daemon::start`] runs on the first runtime and takes the second as an argument, so tests can use one for
 //! both. Futures on one runtime may await those on the other. A socket belongs to the runtime that created it.
 

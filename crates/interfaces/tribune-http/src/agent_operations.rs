@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tracing::Level;
 use tribune_api::agent::ForceLeaveOutcome;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
+use tribune_api::manual::manual_section;
 use tribune_core::Authority;
 use tribune_core::acl::TokenSecret;
 use tribune_net::AgentCa;
@@ -112,8 +113,9 @@ pub enum OperationError {
 impl OperationError {
     /// Returns the error of a datacenter that has an external PKI, or no TLS.
     pub fn no_builtin_ca() -> Self {
-        let text = "this datacenter does not have the built-in CA of `tribune init`: to replace your own, see \
-                    docs/operations/external-pki.md";
-        Self::BadRequest(text.to_owned())
+        Self::BadRequest(format!(
+            "this datacenter does not have the built-in CA of `tribune init`: to replace your own, see {}",
+            manual_section("External PKI")
+        ))
     }
 }

@@ -13,6 +13,8 @@
 //! counts only once the journal's header names the new generation too. redb silently falls back to the previous commit
 //! when the last one is damaged; the header is how a start detects that. [`sector`] explains how damage to the journal
 //! is detected.
+//!
+//! The file uses the page cache, because a small append and its fsync take the same time with `O_DIRECT`.
 
 mod sector;
 

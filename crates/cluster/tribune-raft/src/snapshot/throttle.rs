@@ -14,7 +14,8 @@ use crate::log::LogGrowth;
 const CLOCK_RECORDS: usize = 64;
 /// Work time between pauses, long enough to make the overhead of sleeping negligible.
 const WORK_TIME: Duration = Duration::from_millis(10);
-/// Pause length as a multiple of the preceding work time. See MEASURED.md for the tradeoff.
+/// Pause length as a multiple of the preceding work time. Without pauses, a large snapshot costs writers a quarter of
+/// their rate. With them, it costs almost nothing, and takes two or three times as long.
 const PAUSE_FACTOR: u32 = 3;
 /// Maximum pause, which delays a shutdown.
 const PAUSE_MAX: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! The payloads that servers post to `alerts.webhook`. `docs/operations/alerts.md` documents them.
+//! The payloads that servers post to `alerts.webhook`. `docs/reference/configuration.md` documents them.
 
 use std::collections::BTreeMap;
 

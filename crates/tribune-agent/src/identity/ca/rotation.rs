@@ -4,6 +4,9 @@
 //!   the leader signs with a new key ─▶ the other servers copy it ─▶ agents renew ─▶ the leader retires the old root
 //! ```
 //!
+//! The old key signs the new root, and agents present this chain, so a peer that has only an old root can verify them.
+//! The leader finally reports the new root to the primary datacenter, from which the others replicate it.
+//!
 //! The state of a rotation is the CA file of each server, and every server copies the latest one. So a new leader
 //! resumes it, a server that was offline catches up in the same way, and neither the log nor a restore is involved.
 //! A server fetches the CA with its own key, not with a certificate: that of a server which was offline is no longer

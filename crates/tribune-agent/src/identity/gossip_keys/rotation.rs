@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Members in adjacent stages understand each other. A new leader that finds a rotation unfinished starts over with
-//! another key, so neither keys nor stages are in the log.
+//! another key, so neither keys nor stages are in the log. Each stage waits for the live enrolled hosts, and never for
+//! other members, which the expelled host could invent.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
