@@ -87,7 +87,7 @@ impl CertificateAuthority {
         params.not_after = to.into();
         params.use_authority_key_identifier_extension = true;
 
-        let own = KeyPair::generate()?;
+        let own = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let identity = CertificateFiles {
             authority,
             certificate: stem.with_extension("pem"),

@@ -91,7 +91,7 @@ mod tests {
 
     /// Signs a token with ES256, whatever its header says, and verifies it.
     fn verdict_of(header: &Value, claims: &Value) -> Result<SignatureVerdict, Error> {
-        let pair = rcgen::KeyPair::generate().unwrap();
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let private = EncodingKey::from_ec_der(&pair.serialize_der());
         let message = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &private, Algorithm::ES256).unwrap();

@@ -3,7 +3,10 @@
 use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE, BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::EncodingKey;
-use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, PKCS_ED25519};
+use rcgen::{
+    CertificateParams, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
+    PKCS_ED25519,
+};
 use serde_json::json;
 
 use super::*;
@@ -53,7 +56,7 @@ fn padding_and_leading_zeros_are_accepted() {
         assert!(verifies_rs256(&parse_entries(&[with_member(&jwk, name, json!(padded))])), "{name}");
     }
 
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let jwk = jwk_of(&pair.public_key_pem());
     let padded = with_member(&jwk, "x", json!(BASE64_URL_SAFE.encode(decode_member(&jwk, "x"))));
     assert!(verifies_ecdsa(&parse_entries(&[padded]), &pair, Algorithm::ES256));
@@ -70,7 +73,7 @@ fn unused_members_may_have_any_type() {
 #[test]
 fn unusable_entries_are_skipped() {
     let rsa = jwk_of(RSA_PEM);
-    let p256 = jwk_of(&KeyPair::generate().unwrap().public_key_pem());
+    let p256 = jwk_of(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem());
     let p384 = jwk_of(&KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap().public_key_pem());
     let zeros = |bytes: usize| BASE64_URL_SAFE_NO_PAD.encode(vec![0; bytes]);
     for entry in [
@@ -102,7 +105,7 @@ fn degenerate_keys_verify_nothing() {
         assert!(!verifies_rs256(&parse_entries(&[with_member(&rsa, name, json!(number))])), "{name}: {number}");
     }
 
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let jwk = jwk_of(&pair.public_key_pem());
     let off_curve = with_member(&jwk, "y", jwk["x"].clone());
     assert!(!verifies_ecdsa(&parse_entries(&[off_curve]), &pair, Algorithm::ES256));
@@ -116,7 +119,7 @@ fn keys_verify_only_their_own_algorithms() {
         assert_eq!(verifies_rs256(&keys), name == "RS256", "{name}");
     }
 
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let keys = VerificationKey::parse_pem(&pair.public_key_pem());
     assert!(!verifies_rs256(&keys));
 
@@ -127,7 +130,7 @@ fn keys_verify_only_their_own_algorithms() {
 
 #[test]
 fn every_supported_pem_block_is_read() {
-    let p256 = KeyPair::generate().unwrap();
+    let p256 = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let p384 = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
     let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate_for(&PKCS_ED25519).unwrap());
     let certificate = CertificateParams::default().signed_by(&p384, &issuer).unwrap();

@@ -21,7 +21,7 @@ fn fuzz_jwt_forgery() {
 
 #[test]
 fn fuzz_jwt_content() {
-    let pair = rcgen::KeyPair::generate().unwrap();
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let random = SystemRandom::new();
     let keys = VerificationKey::parse_pem(&pair.public_key_pem());
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pair.serialize_der()).unwrap();
