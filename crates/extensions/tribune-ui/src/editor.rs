@@ -221,6 +221,7 @@ impl SubmissionFailure {
             Self::Unconfirmed(failure) => ("The servers did not confirm the save: ", failure),
         };
         html! {
+            (unsaved_marker())
             p.notice.bad role="alert" {
                 (Condition::Critical.sign()) strong { (summary) } (failure.text.trim_end().trim_end_matches('.'))
                 ". Your edit is kept below"
@@ -229,6 +230,11 @@ impl SubmissionFailure {
             }
         }
     }
+}
+
+/// Marks a page that holds a submitted draft. Its inputs look untouched, but `forms.js` must warn before it is left.
+pub(crate) fn unsaved_marker() -> Html {
+    html! { span hidden data-unsaved {} }
 }
 
 /// Renders a warning above the changes of a review.
@@ -278,6 +284,7 @@ async fn respond_with_editor<D: EditDraft>(
 async fn review_form<D: EditDraft>(request: &PageRequest, draft: &D, version: &str, changes: Html) -> Html {
     let body = html! {
         input type="hidden" name="reviewed" value=(fingerprint(draft));
+        (unsaved_marker())
         (changes)
         div.buttons { (save_button("Save")) (cancel_link::<D>(request)) }
         details {

@@ -123,11 +123,12 @@ impl PageRequest {
 
     /// Returns the URL of the login page, which redirects back to this page.
     pub(crate) fn login_link(&self) -> String {
-        format!(
-            "{}login?from={}",
-            self.site.config.content_path,
-            PercentEncoded(&self.link_elsewhere(&self.api.datacenter))
-        )
+        let mut from = self.link_elsewhere(&self.api.datacenter);
+        // Links omit parameters without a value, but the user wants to return to the editor.
+        if self.query.get("edit") == Some("") {
+            from += if from.contains('?') { "&edit" } else { "?edit" };
+        }
+        format!("{}login?from={}", self.site.config.content_path, PercentEncoded(&from))
     }
 
     /// Returns the URL of this page in another datacenter, or that of its overview if the page has no counterpart.

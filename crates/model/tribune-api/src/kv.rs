@@ -35,7 +35,7 @@ pub enum InvalidKeyName {
     #[error("it has a control character or an invisible one")]
     Unprintable,
     /// The request would be redirected to another key.
-    #[error("a part of it between slashes is empty, . or ..")]
+    #[error("a part of it between slashes is empty, \".\" or \"..\"")]
     NotNormalized,
 }
 

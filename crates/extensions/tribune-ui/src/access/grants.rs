@@ -25,7 +25,10 @@ fn parse_scoped<'a>(fields: &'a QueryParameters, name: &str) -> impl Iterator<It
 
 /// Reads the fields that [`form_fields`] renders. A node identity without a datacenter is in the page's.
 pub(super) fn from_form(request: &PageRequest, fields: &QueryParameters) -> GrantsEntry {
-    let links = |name| fields.get_all(name).map(|id| AclLink { id: id.to_owned(), name: String::new() }).collect();
+    let links = |kind: &str| {
+        let chosen = fields.pairs().filter(|(name, id)| *name == checkbox_name(kind, id));
+        chosen.map(|(_, id)| AclLink { id: id.to_owned(), name: String::new() }).collect()
+    };
     let node = |(node_name, datacenters): (String, Vec<String>)| NodeIdentityBody {
         node_name,
         datacenter: if datacenters.is_empty() { request.api.datacenter.clone() } else { datacenters.join(",") },
@@ -87,11 +90,17 @@ pub(super) fn lines(grants: &GrantsEntry, named: &[AclLink]) -> Vec<String> {
     lines
 }
 
+/// Returns a name of its own for each policy and role. After Back, a browser restores checkboxes of the same name by
+/// their position, and so would choose another one if the list has changed.
+fn checkbox_name(kind: &str, id: &str) -> String {
+    format!("{kind}-{id}")
+}
+
 /// Renders the inputs, with a checkbox for each of `policies` and `roles`.
 fn inputs(grants: &GrantsEntry, policies: &[AclLink], roles: &[AclLink]) -> Html {
-    let boxes = |legend: &str, name: &str, all: &[AclLink], chosen: &[AclLink]| {
+    let boxes = |legend: &str, kind: &str, all: &[AclLink], chosen: &[AclLink]| {
         html! { @if !all.is_empty() { fieldset { legend { (legend) } div.boxes { @for link in all {
-            label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
+            label { input type="checkbox" name=(checkbox_name(kind, &link.id)) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
         } } } } }
     };
 

@@ -282,7 +282,7 @@ async fn keep_edit(request: &PageRequest, fields: &QueryParameters, failure: &Ap
 }
 
 fn failure_notice(text: &str) -> Html {
-    html! { p.notice.bad role="alert" { (Condition::Critical.sign()) (text) } }
+    html! { (editor::unsaved_marker()) p.notice.bad role="alert" { (Condition::Critical.sign()) (text) } }
 }
 
 /// Renders what saving would change, which includes granting again what someone else has just revoked.
@@ -347,7 +347,7 @@ fn comparable(grants: &GrantsEntry) -> GrantsEntry {
 fn secret_page(request: &PageRequest, token: &TokenEntry, secret: &str) -> Content {
     let body = html! {
         div.panel.form {
-            p.notice.warn { (Condition::Warning.sign()) strong { "Copy the secret now. " } "The web UI will not show it again." }
+            p.notice.warn { (Condition::Warning.sign()) strong { "Copy the secret now. " } "The token’s page does not show it." }
             div #secret { (copyable(secret)) }
             p.muted { "Clients send it in the " code { "X-Consul-Token" } " header. The command line reads " code { "CONSUL_HTTP_TOKEN" } "." }
             div.buttons { a.button.primary href=(request.link(&["access", "tokens", &token.accessor_id])) { "Done" } }

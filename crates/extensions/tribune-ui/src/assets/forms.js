@@ -140,13 +140,25 @@
     isDiscarding = false;
   });
 
+  /**
+   * A text area's value has only LF, whatever its markup had.
+   * @param {HTMLTextAreaElement} area
+   */
+  const isAreaEdited = (area) => area.checkVisibility() && area.value !== area.defaultValue.replace(/\r\n?/g, "\n");
+
+  /** @param {HTMLInputElement} input */
+  const isInputEdited = (input) =>
+    input.type === "checkbox" ? input.checked !== input.defaultChecked : input.value !== input.defaultValue;
+
+  function hasUnsavedInput() {
+    // A review, or an editor after a refusal, holds a draft that only this page has.
+    if (document.querySelector("[data-unsaved]")) return true;
+    const form = document.querySelector("form.panel[method=post]");
+    const inputs = [...(form?.querySelectorAll("input") ?? [])];
+    return inputs.some(isInputEdited) || [...document.querySelectorAll("textarea")].some(isAreaEdited);
+  }
+
   addEventListener("beforeunload", (event) => {
-    const areas = [...document.querySelectorAll("textarea")];
-    /**
-     * A text area's value has only LF, whatever its markup had.
-     * @param {HTMLTextAreaElement} area
-     */
-    const isEdited = (area) => area.checkVisibility() && area.value !== area.defaultValue.replace(/\r\n?/g, "\n");
-    if (state !== "sent" && !isDiscarding && areas.some(isEdited)) event.preventDefault();
+    if (state !== "sent" && !isDiscarding && hasUnsavedInput()) event.preventDefault();
   });
 })();

@@ -46,7 +46,7 @@ fn plain(bytes: &[u8]) -> Html {
             Ok("") => p.note { "The value is empty." },
             // Browsers drop a line break at the start of the element.
             Ok(text) if !text.contains('\0') => pre.value { @if text.starts_with(['\r', '\n']) { "\n" } (text) },
-            _ => pre.value { (hex_lines(bytes)) },
+            _ => pre.value.hex { (hex_lines(bytes)) },
         }
     }
 }

@@ -156,12 +156,13 @@ async fn a_repeated_creation_leads_to_the_object_only_if_it_is_the_same() {
         ("/v1/acl/role/name/web", || json!({"ID": "r", "Name": "web", "Policies": [{"ID": "p", "Name": "n"}]})),
     ]);
     let create = async |policy: &str| {
-        submit(&site, "/ui/dc1/access/roles/new", &format!("version=0&confirmed=1&name=web&policy={policy}")).await
+        submit(&site, "/ui/dc1/access/roles/new", &format!("version=0&confirmed=1&name=web&policy-{policy}={policy}"))
+            .await
     };
     assert_eq!(create("p").await.headers[LOCATION], ROLE);
     let editor = create("q").await;
     assert_shows(&editor, &["did not confirm the save", "Only the chosen policies are listed"]);
-    assert!(editor.text.contains(r#"name="policy" value="q" checked"#), "{}", editor.text);
+    assert!(editor.text.contains(r#"name="policy-q" value="q" checked"#), "{}", editor.text);
 }
 
 #[tokio::test]

@@ -300,8 +300,8 @@ impl Diagnosis<'_> {
             count => format!("It has unreplicated changes to the services or checks of {count} nodes."),
         };
         let what = format!(
-            "Server {} has no leader that accepts writes, and has answered DNS and stale reads from a temporary, \
-             provisional catalog for {}. {changes}",
+            "Since writes began to fail, server {} has answered DNS and stale reads from a temporary, provisional \
+             catalog for {}. {changes}",
             server.name,
             format_age(catalog.since, self.now)
         );

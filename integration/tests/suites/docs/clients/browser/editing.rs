@@ -209,6 +209,72 @@ fn a_conflict_is_reported_after_going_back() {
 
 #[test]
 #[ignore = "needs a client; run .ci/suite docs"]
+fn going_back_chooses_the_same_policy_although_the_list_has_changed() {
+    let user = EditingUser::start();
+    user.create("policy", &json!({"Name": "reader", "Rules": READ_RULE}));
+    for path in ["/access/tokens/new", "/access/roles/new"] {
+        user.open(path);
+        user.browser.click("reader").unwrap();
+        user.open("/nodes");
+        let added = user.create("policy", &json!({"Name": "added", "Rules": WRITE_RULE}));
+        // A new cookie keeps the browser from reusing the form as it was left.
+        user.browser.run("document.cookie = `visit=${Math.random()}; path=/`").unwrap();
+        user.browser.back().unwrap();
+        user.sees(".boxes", "added");
+
+        let script = "return [...document.querySelectorAll('.boxes :checked')].map((it) => it.parentNode.textContent)";
+        let chosen = || user.browser.run(script).unwrap();
+        eventually("the browser restores the choice", LIMIT, || Ok(chosen() != json!([]))).unwrap();
+        assert_eq!(chosen(), json!(["reader"]), "{path}");
+        user.delete(&format!("/v1/acl/policy/{added}"));
+    }
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn leaving_any_unsaved_draft_needs_a_confirmation() {
+    let user = EditingUser::start();
+    let warns = || {
+        let script = "return !dispatchEvent(new Event('beforeunload', {cancelable: true}))";
+        user.browser.run(script).unwrap() == true
+    };
+    user.put_key("app", "first");
+    user.open("/kv/app?edit");
+    assert!(!warns(), "nothing is edited");
+    user.fill("value", "mine");
+    user.submit("Review changes");
+    assert!(warns(), "a review holds the draft");
+    user.submit("Save");
+    assert!(!warns(), "the draft is saved");
+
+    user.open("/access/policies/new");
+    user.fill("name", "broken");
+    user.fill("rules", "no rule");
+    user.submit("Review changes");
+    user.sees(".notice", "Not saved");
+    assert!(warns(), "the editor holds the refused draft");
+
+    user.open("/access/tokens/new");
+    assert!(!warns(), "nothing is chosen");
+    user.browser.click("editor").unwrap();
+    assert!(warns(), "a policy is chosen");
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn a_login_returns_to_the_editor() {
+    let user = EditingUser::start();
+    user.put_key("app", "first");
+    user.browser.develop("Network.clearBrowserCookies", &json!({})).unwrap();
+    user.open("/kv/app?edit");
+    let login = user.browser.run("return document.querySelector('a[href*=login]').href").unwrap();
+    user.browser.open(login.as_str().unwrap()).unwrap();
+    user.fill("token", &format!("{}\u{e007}", user.node.token("second", WRITE_RULE).unwrap()));
+    user.sees("form.editor", "Review changes");
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn a_role_is_reviewed_if_it_has_changed_since_its_form_was_opened() {
     let user = EditingUser::start();
     let id = user.create("role", &json!({"Name": "team", "Policies": [{"Name": "editor"}]}));

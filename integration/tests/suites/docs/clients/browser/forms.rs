@@ -178,7 +178,7 @@ fn the_edit_of_a_token_outlasts_a_weaker_login_and_the_deletion_of_the_token() {
     console.server.run_as_root("acl token create -description=weak -service-identity=web").unwrap();
     let id = console.tokens("deploy")[0]["AccessorID"].as_str().unwrap().to_owned();
     let assert_kept = || {
-        let script = "return [...document.querySelectorAll('[name=description], [name=policy]:checked')]
+        let script = "return [...document.querySelectorAll('[name=description], [name^=policy]:checked')]
             .map((it) => it.value).join(' ')";
         assert_eq!(console.browser.run(script).unwrap(), "mine 00000000-0000-0000-0000-000000000001");
     };
