@@ -62,9 +62,7 @@ impl RequestDrain {
         }
         tokio::select! {
             biased;
-            () = self.started.cancelled() => {
-                (StatusCode::SERVICE_UNAVAILABLE, [(STOPPING_HEADER, "1")], "this server is stopping").into_response()
-            }
+            () = self.started.cancelled() => turn_away("this server is stopping"),
             response = response => response,
         }
     }
@@ -77,6 +75,11 @@ impl RequestDrain {
             warn!(writes = self.writes.len(), "timed out waiting for writes in flight; their outcome is unknown");
         }
     }
+}
+
+/// Returns the response that another node treats like a refused connection.
+pub(crate) fn turn_away(reason: &'static str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, [(STOPPING_HEADER, "1")], reason).into_response()
 }
 
 #[cfg(test)]

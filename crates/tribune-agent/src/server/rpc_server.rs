@@ -38,7 +38,7 @@ use crate::identity::certificates::issuer::CertificateIssuer;
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::identity::hosts::replicated_hosts::{enrolled_name, owns_token};
 use crate::listeners::http_frontend::HttpFrontend;
-use crate::listeners::request_drain::RequestDrain;
+use crate::listeners::request_drain::{RequestDrain, turn_away};
 use crate::rpc_message::{RpcRefusal, encode_message, read_body, read_message};
 use crate::runtimes::run_on;
 
@@ -352,6 +352,11 @@ fn admit(caller: NodeCaller, method: &Method, path: &str) -> Result<RpcTarget, R
 /// Serves a request away from the consensus runtime, so that no amount of work can delay a heartbeat.
 async fn serve_on_request_runtime(server: &Arc<RpcServer>, call: Option<NodeCall>, request: &mut Request) -> Response {
     server.requests.increment(1);
+    // To an agent, any other response would prove that it has a server, and keep it from answering from its cache.
+    if server.agent.replica.is_dismissed() {
+        debug!(?call, "turning a request away because this server is no longer enrolled");
+        return turn_away("this server is no longer enrolled");
+    }
     let write = server.drain.track(request);
     let serving = serve_boxed(Arc::clone(server), call, take(request));
     let response = pin!(async {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use regex::Regex;
-use serde_json::json;
+use serde_json::{Value, json};
 use tribune_integration::agent::contains;
 use tribune_integration::machine::{MANAGEMENT_FILE, Machine, succeeded, tribune};
 use tribune_integration::step::{hold, step, wait};
@@ -101,6 +101,33 @@ fn a_server_that_was_replaced_serves_no_client_and_reports_why() {
     });
     let error = replaced.run_as_root("status").unwrap_err().to_string();
     step("its status has the reason", || contains(&error, &["no longer enrolled", "tribune reset"]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_server_that_was_replaced_keeps_no_client_from_its_cache_in_an_outage() {
+    let [mut first, mut second, mut replaced] = three_servers();
+    let client = Machine::new("client-1").joined(&first.invite("-client"));
+    fs::write(client.path(MANAGEMENT_FILE), first.management_token()).unwrap();
+    replaced.kill();
+    let mut successor = Machine::new("dc1-3").joined(&first.invite("-server -replace=dc1-3"));
+    wait("the successor votes", || first.has_voters(3));
+    wait("register a service", || first.operator().register("web", "10.1.0.1"));
+    let finds_service = || {
+        let response = client.operator().send("GET", "/v1/catalog/service/web", &Value::Null)?;
+        contains(&response.text(), &["10.1.0.1"])
+    };
+
+    // The servers fail between their first refusal and the second, after which it would leave gossip.
+    replaced.start();
+    wait("it learns that it was replaced", || {
+        finds_service()?;
+        contains(&replaced.run_as_root("status").unwrap_or_else(|error| error.to_string()), &["no longer enrolled"])
+    });
+    for server in [&mut first, &mut second, &mut successor] {
+        server.kill();
+    }
+    hold("the client answers from its cache", 20, finds_service);
 }
 
 #[test]
