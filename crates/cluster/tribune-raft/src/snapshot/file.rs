@@ -315,6 +315,7 @@ impl Read for ChunkReader {
 }
 
 /// Decodes and verifies a snapshot from its chunks. Blocks the thread.
+#[cfg(feature = "testing")]
 pub(crate) fn decode_chunks(chunks: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
     decode_changed_chunks(chunks, |record| record)
 }
