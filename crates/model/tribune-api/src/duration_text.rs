@@ -5,11 +5,12 @@ use std::time::Duration;
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
+const TWO_DAYS: u64 = 2 * DAY;
 
 /// How much of a duration is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DurationPrecision {
-    /// The largest unit, rounded down: `3 min`.
+    /// The largest unit, rounded down: `3 min`, `47 h`, `3 days`.
     OneUnit,
     /// The two largest units, rounded down: `3 min 12 s`. The web UI's `live.js` uses the same format.
     TwoUnits,
@@ -33,6 +34,9 @@ pub fn format_duration(duration: Duration, precision: DurationPrecision) -> Stri
         0..MINUTE if precision == DurationPrecision::Fractional => format_fraction(duration.as_secs_f64()),
         0..MINUTE => format!("{seconds} s"),
         MINUTE..HOUR => in_units(MINUTE, "min", 1, "s"),
+        // "1 d" could be almost twice the time that it says.
+        HOUR..TWO_DAYS if precision == DurationPrecision::OneUnit => format!("{} h", seconds / HOUR),
+        TWO_DAYS.. if precision == DurationPrecision::OneUnit => format!("{} days", seconds / DAY),
         HOUR..DAY => in_units(HOUR, "h", MINUTE, "min"),
         _ => in_units(DAY, "d", HOUR, "h"),
     }
@@ -58,8 +62,9 @@ mod tests {
             (180, "3 min", "3 min"),
             (192, "3 min", "3 min 12 s"),
             (2 * HOUR + 5 * MINUTE + 7, "2 h", "2 h 5 min"),
-            (3 * DAY + 30, "3 d", "3 d"),
-            (400 * DAY + 5 * HOUR, "400 d", "400 d 5 h"),
+            (DAY + 23 * HOUR, "47 h", "1 d 23 h"),
+            (3 * DAY + 30, "3 days", "3 d"),
+            (400 * DAY + 5 * HOUR, "400 days", "400 d 5 h"),
         ] {
             let duration = Duration::from_secs(seconds);
             assert_eq!(format_duration(duration, DurationPrecision::OneUnit), one);
