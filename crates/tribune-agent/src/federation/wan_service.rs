@@ -10,13 +10,14 @@ use futures::FutureExt;
 use http::StatusCode;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
+use tracing::debug;
 use tribune_federation::Gateway;
 use tribune_net::PeerIdentity;
 use tribune_rpc::NodeCall;
 use tribune_takeover::WanGate;
 
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
-use crate::listeners::request_drain::RequestDrain;
+use crate::listeners::request_drain::{RequestDrain, turn_away};
 use crate::runtimes::run_on;
 use crate::server::rpc_server::PROBE;
 
@@ -62,6 +63,12 @@ async fn handle_on_request_runtime(service: Arc<WanService>, request: Request) -
         let enrollment = Arc::clone(&service.enrollment);
         let enrolling = async move { enrollment.respond(call, EnrollmentPort::Wan, request).await };
         return run_on(&service.request_runtime, Box::pin(enrolling)).await.into_response();
+    }
+
+    // The caller stops trusting an expelled server at any moment, which would leave the outcome of a write unknown.
+    if call.is_none() && service.enrollment.replica.is_dismissed() {
+        debug!("turning a request from another datacenter away because this server is no longer enrolled");
+        return turn_away("this server is no longer enrolled");
     }
 
     let write = service.drain.track(&request);

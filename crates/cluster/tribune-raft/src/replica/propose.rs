@@ -174,7 +174,17 @@ impl Replica {
             return false;
         }
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
-        self.wait_applied(index, deadline).await.is_ok()
+        // A dismissed server gets no more entries, and will soon lose the connection on which its caller waits.
+        let dismissal = async {
+            while !self.is_dismissed() {
+                tokio::time::sleep(self.0.config.retry_interval()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            applied = self.wait_applied(index, deadline) => applied.is_ok(),
+            () = dismissal => false,
+        }
     }
 
     /// Writes through the local or remote leader's log, or only as the leader of `term` if given. Returns the entry's

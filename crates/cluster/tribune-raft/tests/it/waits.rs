@@ -78,3 +78,22 @@ async fn stopping_a_server_without_a_leader_fails_its_waits() {
     assert_eq!(waiting.await.unwrap().0, Err(Error::NoLeader(HOLD)));
     cluster.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_server_confirms_a_committed_write_once_it_is_dismissed() {
+    for is_dismissed in [false, true] {
+        let cluster = Cluster::bootstrap(3).await;
+        let leader = cluster.get(cluster.leader().await);
+        let number = cluster.follower().await;
+        let removed = cluster.get(number);
+        leader.admin().remove_server(&id(number)).await.unwrap();
+        removed.set_dismissed(is_dismissed);
+
+        // It still knows the leader, but will never get the entry.
+        let started = Instant::now();
+        try_propose(removed, register(1, "web")).await.unwrap();
+        assert!(holds(&leader.state(), 1));
+        assert_eq!(started.elapsed() < HOLD, is_dismissed);
+        cluster.end().await;
+    }
+}
