@@ -4,6 +4,8 @@ mod address;
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
@@ -16,6 +18,10 @@ use tribune_os::SECRET_FILE_BYTES_MAX;
 use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
+
+/// How long a link that has failed a request may take to count as down. Its check is one round trip.
+const LINK_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const LINK_CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Sets up this host from an invitation, or joins a running agent to other members by their addresses.
 ///
@@ -102,16 +108,25 @@ fn ask_running_server(setup: &mut HostSetup, connection: &ConnectionArguments, c
     }
     setup.follows_other_primary = own.config.primary_datacenter != host.settings.datacenter.as_str();
 
-    // This comes first, because its failure makes the server check its link.
-    let roots = connection
-        .query("Error querying the primary", federation::ca_roots().datacenter(code.datacenter.as_str()).stale());
-    let Ok(status) = connection.query("Error querying agent", federation::status()) else { return };
-    let inviter = status.datacenters.iter().find(|datacenter| datacenter.name == code.datacenter.as_str());
-    // A relay hides that one of the two rejects the CA of the other.
-    setup.is_linked_to_inviter = inviter.is_some_and(|it| !it.is_cut_off() && !it.removed && it.relay.is_none());
-    if inviter.is_some_and(|it| !it.is_cut_off() && !it.removed) {
+    let deadline = Instant::now() + LINK_CHECK_TIMEOUT;
+    loop {
+        // This comes first, because its failure makes the server check its link.
+        let roots = connection
+            .query("Error querying the primary", federation::ca_roots().datacenter(code.datacenter.as_str()).stale());
+        let Ok(status) = connection.query("Error querying agent", federation::status()) else { return };
+        let inviter = status.datacenters.iter().find(|datacenter| datacenter.name == code.datacenter.as_str());
+        let Some(inviter) = inviter.filter(|it| !it.is_cut_off() && !it.removed) else { return };
+        // Just after a removal or a cut, the link still looks connected until that check has ended.
+        if roots.is_err() && Instant::now() < deadline {
+            sleep(LINK_CHECK_PAUSE);
+            continue;
+        }
+
+        // A relay hides that one of the two rejects the CA of the other.
+        setup.is_linked_to_inviter = inviter.relay.is_none();
         let roots = roots.into_iter().flat_map(|reported| reported.roots).map(|root| root.root_cert).collect();
         setup.running_inviter = Some(RunningInviter { roots });
+        return;
     }
 }
 
