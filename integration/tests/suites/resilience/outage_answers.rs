@@ -127,10 +127,12 @@ fn other_sites_leave_the_primary_only_after_a_long_silence() {
     fleet.workload.require_no_violations();
     fleet.tell("dc2 is drained".to_owned());
     step("drain", || fleet.operator().run("federation drain dc2"));
+    fleet.drained = Some("dc2");
     fleet.restart_servers();
     fleet.cut_wan_briefly();
     fleet.cut_wan_until_failover();
     step("undrain", || fleet.operator().run("federation undrain dc2"));
+    fleet.drained = None;
     fleet.end_faults();
 }
 

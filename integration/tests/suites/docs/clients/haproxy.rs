@@ -67,7 +67,8 @@ fn canary_percent(stable_weight: u16, canary_weight: u16) -> usize {
         let is_used = || Ok(proxy.serving_backend().as_deref() == Some(backend.name()));
         eventually("HAProxy uses the instance", LIMIT, is_used).unwrap();
     }
-    (0..100).filter(|_| proxy.serving_backend().unwrap() == "canary").count()
+    let served = (0..100).map(|_| proxy.serving_backend().unwrap());
+    served.filter(|backend| backend == "canary").count()
 }
 
 struct Haproxy {

@@ -53,6 +53,8 @@ pub(crate) struct Fleet {
     pub(super) abandoned: Vec<FleetHost>,
     /// Whether a server from before a restore is running, as one of those or as an outcast. `status` rightly names it.
     pub(super) has_former_server: bool,
+    /// The datacenter that an operator has drained, which `_all` leaves out.
+    pub(crate) drained: Option<&'static str>,
     pub(super) shape: FleetShape,
     /// The only server of each other datacenter.
     pub(super) sites: Vec<Machine>,
@@ -115,6 +117,7 @@ impl Fleet {
             outcasts: Vec::new(),
             abandoned: Vec::new(),
             has_former_server: false,
+            drained: None,
             shape,
             sites: Vec::new(),
             site_client: None,

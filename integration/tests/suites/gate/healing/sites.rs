@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tribune_integration::agent::{UNREACHABLE, contains, has_header, node_addresses};
+use tribune_integration::agent::{UNREACHABLE, has_header, node_addresses};
 use tribune_integration::machine::Machine;
 use tribune_integration::step::step;
 
@@ -58,7 +58,9 @@ impl Fleet {
         let agent = host.with_token(&self.management_token);
         let everywhere = agent.get("/v1/health/service/api?dc=_all")?;
         for (name, address) in SITES.into_iter().take(self.sites.len()) {
-            contains(&everywhere.text(), &[address])?;
+            let is_expected = self.drained != Some(name);
+            let listed = everywhere.text();
+            ensure!(listed.contains(address) == is_expected, "_all is wrong about {name}: {listed}");
             agent.resolves(&format!("api.service.{name}"), &[address])?;
             agent.finds(&format!("/v1/health/service/api?dc={name}"), &[address])?;
         }
