@@ -1,4 +1,4 @@
-# docs/deploy/kubernetes.md explains these values.
+# docs/deploy/kubernetes.md shows how to install and operate the chart.
 
 # For `condition: tribune.enabled` in a parent chart.
 enabled: true

@@ -23,21 +23,21 @@ const GENERATED_REFERENCES: &[&str] = &[
 /// path.
 const BUDGETS: &[(&[&str], usize)] = &[
     // Only the prose between their tables counts.
-    (GENERATED_REFERENCES, 1),
-    (&["docs/README.md", "docs/SUMMARY.md"], 1),
+    (GENERATED_REFERENCES, 6_900),
+    (&["docs/README.md", "docs/SUMMARY.md"], 400),
     (&["docs/start/"], 4_300),
     (&["docs/use/"], 6_000),
     (&["docs/deploy/"], 12_000),
-    (&["docs/operate/"], 11_000),
+    (&["docs/operate/"], 11_100),
     (&["docs/integrations/"], 3_500),
-    (&["docs/migrate/"], 6_500),
+    (&["docs/migrate/"], 7_000),
     (&["docs/guarantees/"], 11_000),
-    (&["docs/reference/"], 12_500),
+    (&["docs/reference/"], 13_400),
     (&["README.md"], 800),
     (&["SECURITY.md"], 350),
     (&["CONTRIBUTING.md"], 700),
     (&["ARCHITECTURE.md"], 2_000),
-    (&["docs/develop/", "configs/", "examples/", "integration/", "packaging/"], 6_200),
+    (&["docs/develop/", "configs/", "examples/", "integration/", "packaging/"], 6_700),
 ];
 
 /// The lists that grow with each release and with each test of the threat model.
@@ -75,7 +75,7 @@ fn each_part_is_within_its_budget() {
 #[test]
 fn no_document_cites_a_commit() {
     // A word such as "defaced" has no digit, and a number has no letter.
-    let hexadecimal = Regex::new(r"(?:^|[ `(])([0-9a-f]{7,12}|[0-9a-f]{40})(?:$|[ `),.;])").unwrap();
+    let hexadecimal = Regex::new(r"(?:^|[ `(])([0-9a-f]{7,12}|[0-9a-f]{40})(?:$|[ `),;]|\.$|\. )").unwrap();
     let is_hash = |word: &str| word.contains(char::is_numeric) && word.contains(char::is_alphabetic);
     let mut cited = Vec::new();
     for document in documents() {

@@ -158,7 +158,7 @@ fn every_server_of_a_hub_names_the_one_that_an_outbound_only_edge_does_not_reach
     }
 }
 
-/// Measures the figures in `docs/reference/performance.md`. `TRIBUNE_TEST_SITES` is the number of datacenters,
+/// Measures the traffic and memory of a large federation. `TRIBUNE_TEST_SITES` is the number of datacenters,
 /// and `TRIBUNE_TEST_MESH` turns the hubs off.
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
