@@ -33,10 +33,10 @@ use crate::response_buffer::DnsResponseBuffer;
 /// Maximum number of additional records in a query: an EDNS record and a signature.
 const ADDITIONAL_RECORDS_MAX: u16 = 2;
 
-/// Answers the requests of one UDP socket or one connection.
+/// Answers the requests of one UDP socket, and of the connections that take their turn with it.
 pub(crate) struct DnsHandler {
     resolver: Arc<DnsResolver>,
-    /// Never contended, because a socket or connection starts its requests one at a time.
+    /// Rarely contended, because there is a handler for each core, and none holds it while a lookup waits.
     cache: Mutex<DnsAnswerCache>,
 }
 
@@ -56,6 +56,10 @@ impl DnsHandler {
     /// Creates a handler whose cache has generations of about `cache_bytes_max`.
     pub(crate) fn new(resolver: Arc<DnsResolver>, cache_bytes_max: usize) -> Self {
         Self { resolver, cache: Mutex::new(DnsAnswerCache::new(cache_bytes_max)) }
+    }
+
+    pub(crate) fn resolver(&self) -> &DnsResolver {
+        &self.resolver
     }
 
     /// Parses and handles a packet. Returns the response, if it gets one.
@@ -130,7 +134,7 @@ impl DnsHandler {
                 context.state = None;
                 // This ends the first poll, so that the lookup runs in a task and not on the thread that reads UDP.
                 tokio::task::yield_now().await;
-                self.resolver.run_deferred(deferred, query).await
+                self.resolver.run_deferred(deferred).await
             }
         }
     }
@@ -158,23 +162,25 @@ async fn send_answer<R: ResponseHandler>(
     answer: DnsAnswer,
     sender: &mut R,
 ) -> Result<ResponseInfo, NetError> {
-    let is_truncated = !matches!(answer, DnsAnswer::Prepared(_));
-    let prepared = match answer {
-        DnsAnswer::Prepared(prepared) => prepared,
-        DnsAnswer::Relayed(packet) if may_relay(request, context, &packet) => {
-            return Box::pin(relay_packet(request, packet, sender)).await;
+    let packet = match answer {
+        DnsAnswer::Prepared(prepared) => {
+            let response = DnsResponse::new(request, context, &prepared);
+            response.encode(&response.select_records())?
         }
-        DnsAnswer::Relayed(_) | DnsAnswer::UseTcp => PreparedAnswer::from_code(ResponseCode::NoError),
+        DnsAnswer::Relayed(packet) if may_relay(request, context, &packet) => packet,
+        DnsAnswer::Relayed(_) | DnsAnswer::UseTcp => {
+            let empty = PreparedAnswer::from_code(ResponseCode::NoError);
+            DnsResponse::new(request, context, &empty).encode(&SelectedRecords::truncated())?
+        }
     };
-    if let Some(buffer) = as_own_buffer(sender) {
-        buffer.disable_compression = context.config.zone.disable_compression;
-    }
 
-    let response = DnsResponse::new(request, context, prepared);
-    let selected = if is_truncated { SelectedRecords::truncated() } else { response.select_records() };
-    let adapted = response.adapt_records(&selected);
-    let sending = sender.send_response(response.message(&selected, adapted.as_deref()));
-    sending.await
+    // Encoding a response again can exceed the client's size limit, and invalidates another server's TSIG signature.
+    if let Some(buffer) = as_own_buffer(sender) {
+        let header = Header::from_bytes(&packet).map_err(ProtoError::from)?;
+        buffer.put(packet);
+        return Ok(header.into());
+    }
+    Box::pin(send_decoded(request, packet, sender)).await
 }
 
 /// Returns whether another server's response may be sent. That server has applied the client's own size limit.
@@ -184,19 +190,12 @@ fn may_relay(request: &Request, context: &DnsContext, packet: &[u8]) -> bool {
         || context.config.client_limits(request).is_trusted
 }
 
-/// Sends another server's response, unchanged if the sender allows it: encoding it again can exceed the client's size
-/// limit, and invalidates a TSIG signature.
-async fn relay_packet<R: ResponseHandler>(
+/// Sends a response through one of hickory's own transports, which take only records.
+async fn send_decoded<R: ResponseHandler>(
     request: &Request,
     packet: Vec<u8>,
     sender: &mut R,
 ) -> Result<ResponseInfo, NetError> {
-    if let Some(buffer) = as_own_buffer(sender) {
-        let header = Header::from_bytes(&packet).map_err(ProtoError::from)?;
-        buffer.put(packet);
-        return Ok(header.into());
-    }
-
     let message = Message::from_vec(&packet).map_err(ProtoError::from)?;
     let sending = sender.send_response(MessageResponseBuilder::new(&request.queries, message.edns.as_ref()).build(
         message.metadata,
@@ -208,7 +207,7 @@ async fn relay_packet<R: ResponseHandler>(
     sending.await
 }
 
-/// Returns the sender as that of our transports. hickory's trait can neither send bytes nor disable compression.
+/// Returns the sender as that of our transports. hickory's trait cannot send bytes.
 fn as_own_buffer<R: ResponseHandler>(sender: &mut R) -> Option<&mut DnsResponseBuffer> {
     (sender as &mut dyn Any).downcast_mut()
 }

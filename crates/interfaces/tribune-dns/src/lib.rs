@@ -7,7 +7,8 @@
 //! For TLS and HTTPS, the caller accepts, limits and decrypts the connections and passes the queries to the same
 //! handler.
 //!
-//! hickory parses every query and encodes every answer. Only responses of other servers are relayed as they are.
+//! hickory parses every query and encodes every record, once for all queries that a cached answer serves. Responses of
+//! other servers are relayed as they are.
 //!
 //! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
 //! `dns.ptr_query` (milliseconds per reverse lookup), `dns.truncated` (answers with dropped records),
@@ -24,9 +25,11 @@ mod convert;
 mod query;
 
 mod handler;
+mod handler_pool;
 mod resolver;
 mod unusable_log;
 
+mod encoded_records;
 mod prepared_answer;
 mod response;
 mod response_buffer;

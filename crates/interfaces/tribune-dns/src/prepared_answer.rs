@@ -1,13 +1,12 @@
-//! A draft whose records have been converted for hickory's encoder, so that a cached answer only borrows them.
+//! A draft whose records have been encoded, so that a cached answer only selects and copies them.
 
 use std::sync::Arc;
 
 use hickory_proto::ProtoError;
-use hickory_proto::rr::{Name, RData, Record};
-use tribune_core::dns::{AnswerDraft, AnswerLayout, DraftDependencies, ExtendedDnsError, RecordOwner, ResponseCode};
+use tribune_core::dns::{AnswerDraft, AnswerLayout, DraftDependencies, ExtendedDnsError, ResponseCode};
 use tribune_core::instance_rank::{InstanceRank, RankedInstance};
 
-use crate::convert::{to_hickory_record, uncompressed_bytes};
+use crate::encoded_records::EncodedRecords;
 
 /// Maximum number of omitted instances that the debug log names for one query.
 const OUTRANKED_LOGGED_MAX: usize = 16;
@@ -25,42 +24,23 @@ pub(crate) struct PreparedAnswer {
     pub(crate) outranked: Vec<RankedInstance>,
     pub(crate) layout: AnswerLayout,
     /// The table that the layout refers to.
-    pub(crate) records: Vec<PreparedRecord>,
-    /// The size of all records without compression.
-    pub(crate) uncompressed_bytes: usize,
-    /// Whether there is an SOA record, whose serial number is the time of sending.
-    pub(crate) has_soa: bool,
-}
-
-#[derive(Debug)]
-pub(crate) struct PreparedRecord {
-    pub(crate) record: Record,
-    pub(crate) uncompressed_bytes: usize,
-    is_owned_by_question: bool,
+    pub(crate) records: EncodedRecords,
 }
 
 impl PreparedAnswer {
-    /// Converts a draft. `question` is the queried name in lower case. Fails if hickory rejects a name.
-    pub(crate) fn new(draft: &AnswerDraft, question: &Name) -> Result<Self, ProtoError> {
+    /// Encodes a draft. Fails if hickory rejects a name.
+    pub(crate) fn new(draft: &AnswerDraft) -> Result<Self, ProtoError> {
         let (layout, table) = AnswerLayout::of(draft);
-        let mut records = Vec::with_capacity(table.len());
-        for record in table {
-            records.push(PreparedRecord {
-                record: to_hickory_record(record, question)?,
-                uncompressed_bytes: uncompressed_bytes(record, question),
-                is_owned_by_question: record.owner == RecordOwner::Question,
-            });
-        }
-        Ok(Self::with_records(draft, layout, records))
+        Ok(Self::with_records(draft, layout, EncodedRecords::new(&table)?))
     }
 
     /// Returns an answer without records.
     pub(crate) fn from_code(code: ResponseCode) -> Arc<Self> {
         let draft = AnswerDraft::empty(code, DraftDependencies::Everything);
-        Arc::new(Self::with_records(&draft, AnswerLayout::of(&draft).0, Vec::new()))
+        Arc::new(Self::with_records(&draft, AnswerLayout::of(&draft).0, EncodedRecords::default()))
     }
 
-    fn with_records(draft: &AnswerDraft, layout: AnswerLayout, records: Vec<PreparedRecord>) -> Self {
+    fn with_records(draft: &AnswerDraft, layout: AnswerLayout, records: EncodedRecords) -> Self {
         Self {
             code: draft.code,
             extended_error: draft.extended_error,
@@ -69,29 +49,12 @@ impl PreparedAnswer {
             best_rank: draft.best_rank(),
             outranked: draft.outranked.iter().take(OUTRANKED_LOGGED_MAX).cloned().collect(),
             layout,
-            uncompressed_bytes: records.iter().map(|it| it.uncompressed_bytes).sum(),
-            has_soa: records.iter().any(|it| matches!(it.record.data, RData::SOA(_))),
             records,
         }
     }
 
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let tables = size_of_val(self.records.as_slice()) + size_of_val(self.outranked.as_slice());
-        self.layout.memory_bytes() + tables + self.uncompressed_bytes
-    }
-}
-
-impl PreparedRecord {
-    /// Returns a copy with the letter case of `question`, and with the serial number `now`.
-    pub(crate) fn adapt(&self, question: &Name, now: u32) -> Record {
-        let mut record = self.record.clone();
-        if self.is_owned_by_question {
-            record.name = question.clone();
-        }
-        if let RData::SOA(soa) = &mut record.data {
-            soa.serial = now;
-        }
-        record
+        self.layout.memory_bytes() + self.records.memory_bytes() + size_of_val(self.outranked.as_slice())
     }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::{TcpStream, UdpSocket};
 use tribune_core::dns::DnsTransport;
 
-use crate::tcp::{read_message, write_message};
+use crate::tcp::exchange_messages;
 
 /// Largest datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -14,9 +14,7 @@ const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// Sends `packet` over the transport that it arrived on. The caller limits the time.
 pub(crate) async fn exchange(target: SocketAddr, packet: &[u8], transport: DnsTransport) -> io::Result<Vec<u8>> {
     if transport == DnsTransport::Tcp {
-        let mut stream = TcpStream::connect(target).await?;
-        write_message(&mut stream, packet).await?;
-        return read_message(&mut stream).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
+        return exchange_messages(TcpStream::connect(target).await?, packet).await;
     }
 
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

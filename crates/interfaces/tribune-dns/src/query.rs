@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use hickory_proto::op::{LowerQuery, OpCode};
-use hickory_proto::rr::Name;
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::Request;
@@ -48,14 +47,9 @@ impl<'r> DnsQuery<'r> {
         RecordType(self.question.query_type().into())
     }
 
-    pub(crate) fn lowercase_name(self) -> &'r Name {
-        self.question.name()
-    }
-
     /// Returns the name as it was sent, in wire format.
     pub(crate) fn wire_name(self) -> &'r [u8] {
-        let question = self.request.queries.as_bytes();
-        &question[..question.len() - TYPE_AND_CLASS_BYTES]
+        wire_name(self.request)
     }
 
     /// Converts the query to a core question, or returns `None` if the name is malformed.
@@ -63,6 +57,12 @@ impl<'r> DnsQuery<'r> {
         let name = DomainName::from_labels(self.question.original().name().iter())?;
         Some(DnsQuestion { name, record_type: self.record_type() })
     }
+}
+
+/// Returns the name of a request's only question as it was sent, in wire format.
+pub(crate) fn wire_name(request: &Request) -> &[u8] {
+    let question = request.queries.as_bytes();
+    &question[..question.len().saturating_sub(TYPE_AND_CLASS_BYTES)]
 }
 
 /// Returns whether a request has one question, without compression. A response repeats the question's bytes, in which

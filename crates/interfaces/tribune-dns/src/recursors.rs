@@ -22,7 +22,7 @@ use tribune_core::dns::{DnsRecord, DnsTransport, DomainName, RecordType};
 
 use crate::config::{Config, RecursorStrategy};
 use crate::convert::{HEADER_BYTES, address_records, to_hickory_name};
-use crate::tcp::{read_message, write_message};
+use crate::tcp::exchange_messages;
 use single_flight::{RecursorFlight, RecursorFlights};
 
 /// Largest message.
@@ -290,9 +290,7 @@ async fn exchange_udp(
 }
 
 async fn exchange_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(recursor).await?;
-    write_message(&mut stream, question).await?;
-    let answer = read_message(&mut stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let answer = exchange_messages(TcpStream::connect(recursor).await?, question).await?;
     if is_answer_to(&answer, question) { Ok(answer) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 

@@ -351,7 +351,7 @@ impl DnsResolver {
                 Err(Box::new(DeferredLookup::Forward))
             }
             DnsResolution::UnknownAddress(draft) => {
-                Ok(self.prepare(&fail_if_unreadable(draft, &question, &scope.context.config, None), scope.query))
+                Ok(self.prepare(&fail_if_unreadable(draft, &question, &scope.context.config, None)))
             }
             DnsResolution::OutsideZone => {
                 debug!("refusing a name outside the zone because recursion is not requested or not allowed");
@@ -381,34 +381,30 @@ impl DnsResolver {
             let kind = scope.query.record_type();
             return Err(Box::new(DeferredLookup::resolve_names(draft, kind, zone, scope.recurses())));
         }
-        let prepared = self.prepare(&draft, scope.query);
+        let prepared = self.prepare(&draft);
         if is_complete {
             store(prepared.clone(), draft.dependencies);
         }
         Ok(prepared)
     }
 
-    fn prepare(&self, draft: &AnswerDraft, query: DnsQuery<'_>) -> Arc<PreparedAnswer> {
+    fn prepare(&self, draft: &AnswerDraft) -> Arc<PreparedAnswer> {
         match &self.preview {
             Some(recorder) => recorder.note_draft(draft),
             None => self.unusable.report(&draft.unusable),
         }
-        PreparedAnswer::new(draft, query.lowercase_name()).map(Arc::new).unwrap_or_else(|error| {
+        PreparedAnswer::new(draft).map(Arc::new).unwrap_or_else(|error| {
             debug!(%error, "failed to convert DNS records");
             PreparedAnswer::from_code(ResponseCode::ServFail)
         })
     }
 
     /// Runs a deferred query to completion. The future is boxed so that it does not enlarge that of every query.
-    pub(crate) fn run_deferred<'a>(
-        &'a self,
-        deferred: Box<DeferredQuery>,
-        query: DnsQuery<'a>,
-    ) -> BoxFuture<'a, DnsAnswer> {
-        Box::pin(self.run_lookups(deferred, query))
+    pub(crate) fn run_deferred(&self, deferred: Box<DeferredQuery>) -> BoxFuture<'_, DnsAnswer> {
+        Box::pin(self.run_lookups(deferred))
     }
 
-    async fn run_lookups(&self, mut deferred: Box<DeferredQuery>, query: DnsQuery<'_>) -> DnsAnswer {
+    async fn run_lookups(&self, mut deferred: Box<DeferredQuery>) -> DnsAnswer {
         let until = Instant::now() + DEFERRED_QUERY_TIMEOUT;
         loop {
             let outcome = tokio::select! {
@@ -426,10 +422,10 @@ impl DnsResolver {
             };
             match outcome {
                 DeferredOutcome::Packet(packet) => return DnsAnswer::Relayed(packet),
-                DeferredOutcome::Draft(draft) => return DnsAnswer::Prepared(self.prepare(&draft, query)),
+                DeferredOutcome::Draft(draft) => return DnsAnswer::Prepared(self.prepare(&draft)),
                 DeferredOutcome::Failed => {
                     let draft = deferred.lookup.fallback_answer(&deferred.config.zone, deferred.recurses);
-                    return DnsAnswer::Prepared(self.prepare(&draft, query));
+                    return DnsAnswer::Prepared(self.prepare(&draft));
                 }
                 DeferredOutcome::Recurse(lookup) => {
                     // Recursions have their own limit, so that slow recursors do not hold up lookups in the zone.

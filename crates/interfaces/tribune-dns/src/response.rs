@@ -1,27 +1,25 @@
-//! Builds the hickory message that answers one request.
+//! Builds the message that answers one request.
 //!
-//! At its size limit, hickory's encoder would drop the OPT record, and set the TC bit even for a missing additional
-//! record. A message that may be too large is therefore encoded on trial, and only what fits is sent. Its size cannot
-//! be calculated instead, because hickory compresses only the first 120 names, against the first 64 suffixes.
+//! The size of a message depends on the order of its records, through name compression. One that may be too large is
+//! therefore written on trial, and only what fits is sent.
 
-use std::ops::Range;
-use std::sync::Arc;
-
-use hickory_proto::op::{Edns, Metadata};
-use hickory_proto::rr::Record;
+use hickory_proto::ProtoError;
+use hickory_proto::op::{Edns, Header, HeaderCounts, Metadata};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
-use hickory_proto::serialize::binary::{BinEncoder, NameEncoding};
+use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use hickory_server::server::Request;
-use hickory_server::zone_handler::{MessageResponse, MessageResponseBuilder};
 use tracing::debug;
 use tribune_core::dns::{ResponseCode, SelectedRecords};
 use tribune_core::instance_rank::{DEFAULT_PRIORITY, RankedInstance};
 
 use crate::convert::{HEADER_BYTES, to_hickory_code};
+use crate::encoded_records::RecordEncoding;
 use crate::prepared_answer::PreparedAnswer;
-use crate::query::client_subnet;
+use crate::query::{client_subnet, wire_name};
 use crate::resolver::DnsContext;
 
+/// The initial capacity of a message, enough for about fifteen instances.
+const CAPACITY_BYTES: usize = 1024;
 /// The bytes of an OPT record without options.
 const OPT_BYTES: u16 = 11;
 /// The bytes of the code and length of an EDNS option.
@@ -29,21 +27,17 @@ const OPTION_HEADER_BYTES: u16 = 4;
 /// The EDNS option code of an Extended DNS Error (RFC 8914).
 const EXTENDED_ERROR_OPTION: u16 = 15;
 
-type SectionRecords<'a> = std::vec::IntoIter<&'a Record>;
-type BorrowedMessage<'a> =
-    MessageResponse<'a, 'a, SectionRecords<'a>, SectionRecords<'a>, SectionRecords<'a>, SectionRecords<'a>>;
-
 /// The response to one request, from which a message with any selection of records can be built.
 pub(crate) struct DnsResponse<'a> {
     request: &'a Request,
     context: &'a DnsContext,
-    answer: Arc<PreparedAnswer>,
+    answer: &'a PreparedAnswer,
     edns: Option<Edns>,
 }
 
 impl<'a> DnsResponse<'a> {
-    pub(crate) fn new(request: &'a Request, context: &'a DnsContext, answer: Arc<PreparedAnswer>) -> Self {
-        let edns = request.edns.is_some().then(|| response_edns(request, &answer));
+    pub(crate) fn new(request: &'a Request, context: &'a DnsContext, answer: &'a PreparedAnswer) -> Self {
+        let edns = request.edns.is_some().then(|| response_edns(request, answer));
         Self { request, context, answer, edns }
     }
 
@@ -79,81 +73,52 @@ impl<'a> DnsResponse<'a> {
         }
     }
 
-    /// Returns copies of the selected records if the prepared ones cannot be sent as they are.
-    pub(crate) fn adapt_records(&self, selected: &SelectedRecords) -> Option<Vec<Record>> {
-        let name = self.request.queries.queries().first()?.original().name();
-        let is_needed = self.answer.has_soa || name.iter().flatten().any(u8::is_ascii_uppercase);
-        let adapt = |position: &usize| self.answer.records[*position].adapt(name, self.context.now);
-        is_needed.then(|| selected.positions.iter().map(adapt).collect())
-    }
-
-    /// Builds the message. `adapted` is the result of [`DnsResponse::adapt_records`].
-    pub(crate) fn message<'m>(
-        &'m self,
-        selected: &SelectedRecords,
-        adapted: Option<&'m [Record]>,
-    ) -> BorrowedMessage<'m> {
-        let mut message = self.message_without_edns(selected, adapted);
+    /// Returns the message with these records, which must fit.
+    pub(crate) fn encode(&self, selected: &SelectedRecords) -> Result<Vec<u8>, ProtoError> {
+        let mut message = Vec::with_capacity(CAPACITY_BYTES);
+        self.header(selected).emit(&mut BinEncoder::new(&mut message))?;
+        message.extend_from_slice(self.request.queries.as_bytes());
+        let is_uncompressed = self.context.config.zone.disable_compression;
+        self.answer.records.write(&selected.positions, self.encoding(is_uncompressed), &mut message, usize::MAX);
         if let Some(edns) = &self.edns {
-            message.set_edns(edns);
+            let end = message.len() as u32;
+            edns.emit(&mut BinEncoder::with_offset(&mut message, end))?;
         }
-        message
+        Ok(message)
     }
 
-    fn message_without_edns<'m>(
-        &'m self,
-        selected: &SelectedRecords,
-        adapted: Option<&'m [Record]>,
-    ) -> BorrowedMessage<'m> {
+    fn header(&self, selected: &SelectedRecords) -> Header {
         let mut metadata = Metadata::response_from_request(&self.request.metadata);
         metadata.response_code = to_hickory_code(self.answer.code);
         metadata.authoritative = matches!(self.answer.code, ResponseCode::NoError | ResponseCode::NxDomain);
         metadata.truncation = selected.is_truncated;
         metadata.recursion_available = self.context.config.allows_recursion_for(self.request.src().ip());
-
-        let table = self.answer.records.as_slice();
-        let section = |range: Range<usize>| -> Vec<&'m Record> {
-            match adapted {
-                Some(records) => records[range].iter().collect(),
-                None => selected.positions[range].iter().map(|position| &table[*position].record).collect(),
-            }
+        let counts = HeaderCounts {
+            queries: self.request.queries.len() as u16,
+            answers: selected.answer_end as u16,
+            authorities: (selected.authority_end - selected.answer_end) as u16,
+            additionals: (selected.positions.len() - selected.authority_end) as u16 + u16::from(self.edns.is_some()),
         };
-        MessageResponseBuilder::from_message_request(self.request).build(
-            metadata,
-            section(0..selected.answer_end),
-            section(selected.answer_end..selected.authority_end),
-            Vec::<&Record>::new(),
-            section(selected.authority_end..selected.positions.len()),
-        )
+        Header { metadata, counts }
+    }
+
+    fn encoding(&self, is_uncompressed: bool) -> RecordEncoding<'_> {
+        let names = if is_uncompressed { NameEncoding::Uncompressed } else { NameEncoding::Compressed };
+        RecordEncoding { question: wire_name(self.request), names, serial: self.context.now }
     }
 
     /// Returns how many of the records, from the first, fit into a message of `bytes_max` without its OPT record.
     fn count_fitting(&self, selected: &SelectedRecords, bytes_max: u16) -> usize {
-        let room = usize::from(bytes_max).saturating_sub(HEADER_BYTES + self.request.queries.as_bytes().len());
-        let sizes = selected.positions.iter().map(|position| self.answer.records[*position].uncompressed_bytes);
-        if self.answer.uncompressed_bytes <= room || sizes.sum::<usize>() <= room {
+        let records = &self.answer.records;
+        let start = HEADER_BYTES + self.request.queries.as_bytes().len();
+        if start + records.uncompressed_bytes(wire_name(self.request)) <= usize::from(bytes_max) {
             return selected.positions.len();
         }
 
-        let mut buffer = Vec::with_capacity(usize::from(bytes_max));
-        let mut encoder = BinEncoder::new(&mut buffer);
-        encoder.set_max_size(bytes_max);
-        if selected.is_measured_uncompressed || self.context.config.zone.disable_compression {
-            encoder.set_name_encoding(NameEncoding::Uncompressed);
-        }
-        let adapted = self.adapt_records(selected);
-        let trial = self.message_without_edns(selected, adapted.as_deref()).destructive_emit(&mut encoder);
-        let counts = trial.map(|info| info.counts()).unwrap_or_default();
-
-        // After a record that does not fit, hickory continues with the next section.
-        let mut fitting = usize::from(counts.answers);
-        if fitting == selected.answer_end {
-            fitting += usize::from(counts.authorities);
-        }
-        if fitting == selected.authority_end {
-            fitting += usize::from(counts.additionals);
-        }
-        fitting
+        let is_uncompressed = selected.is_measured_uncompressed || self.context.config.zone.disable_compression;
+        let mut trial = Vec::with_capacity(CAPACITY_BYTES);
+        trial.resize(start, 0);
+        records.write(&selected.positions, self.encoding(is_uncompressed), &mut trial, usize::from(bytes_max))
     }
 }
 
@@ -162,6 +127,7 @@ impl<'a> DnsResponse<'a> {
 fn response_edns(request: &Request, answer: &PreparedAnswer) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(request.max_payload());
+    edns.set_rcode_high(to_hickory_code(answer.code).high());
     if let Some(error) = answer.extended_error {
         let code = (error as u16).to_be_bytes().to_vec();
         edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR_OPTION, code));

@@ -3,20 +3,16 @@
 use std::sync::Arc;
 
 use hickory_proto::rr::Record;
-use hickory_proto::serialize::binary::{BinEncoder, NameEncoding};
+use hickory_proto::serialize::binary::BinEncoder;
 use hickory_server::net::NetError;
 use hickory_server::server::{ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponse;
 use parking_lot::Mutex;
 
-/// The initial capacity of a message, enough for about fifteen instances.
-const CAPACITY_BYTES: usize = 1024;
-
 /// Holds the response to one request. Clones share the message.
 #[derive(Clone, Default)]
 pub(crate) struct DnsResponseBuffer {
     message: Arc<Mutex<Option<Vec<u8>>>>,
-    pub(crate) disable_compression: bool,
 }
 
 impl DnsResponseBuffer {
@@ -42,12 +38,8 @@ impl ResponseHandler for DnsResponseBuffer {
             impl Iterator<Item = &'a Record> + Send + 'a,
         >,
     ) -> Result<ResponseInfo, NetError> {
-        let mut message = Vec::with_capacity(CAPACITY_BYTES);
-        let mut encoder = BinEncoder::new(&mut message);
-        if self.disable_compression {
-            encoder.set_name_encoding(NameEncoding::Uncompressed);
-        }
-        let info = response.destructive_emit(&mut encoder)?;
+        let mut message = Vec::new();
+        let info = response.destructive_emit(&mut BinEncoder::new(&mut message))?;
         self.put(message);
         Ok(info)
     }

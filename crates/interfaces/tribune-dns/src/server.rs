@@ -17,9 +17,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cache::{CONNECTION_BYTES_MAX, worker_bytes_max};
 use crate::config::LiveDnsConfig;
-use crate::handler::DnsHandler;
+use crate::handler_pool::DnsHandlerPool;
 use crate::query_metrics::QueryMetrics;
 use crate::resolver::DnsResolver;
 use crate::sockets::DnsSockets;
@@ -29,7 +28,7 @@ use crate::{https, recursors, tcp, udp};
 /// A DNS server for all transports. Cheap to clone.
 #[derive(Clone)]
 pub struct DnsServer {
-    resolver: Arc<DnsResolver>,
+    handlers: Arc<DnsHandlerPool>,
     own_addresses: Vec<SocketAddr>,
 }
 
@@ -42,7 +41,8 @@ impl DnsServer {
             warn!("ignoring recursor that is this agent's own DNS address; remove it from recursors");
         }
         let resolver = Arc::new(DnsResolver::new(sources, config, own_addresses.clone()));
-        Ok(Self { resolver, own_addresses })
+        let handlers = DnsHandlerPool::new(&resolver, sockets.iter().map(|sockets| sockets.udp.len()).sum());
+        Ok(Self { handlers: Arc::new(handlers), own_addresses })
     }
 
     /// Serves `sockets` until `shutdown` and returns once all threads and connections have stopped. Must be called on a
@@ -56,21 +56,19 @@ impl DnsServer {
             // Threads cannot be aborted: if this future is dropped, the guard stops them.
             let shutdown = shutdown.child_token();
             let _ended = shutdown.clone().drop_guard();
-            let resolver = self.resolver;
             let runtime = tokio::runtime::Handle::current();
-            let cache_bytes_max = worker_bytes_max(sockets.iter().map(|sockets| sockets.udp.len()).sum());
+            let mut handlers = self.handlers.handlers().iter().cycle();
             let mut tasks = JoinSet::new();
             for sockets in sockets {
-                for socket in sockets.udp {
-                    let handler = Arc::new(DnsHandler::new(resolver.clone(), cache_bytes_max));
+                for (socket, handler) in sockets.udp.into_iter().zip(&mut handlers) {
                     let runtime = runtime.clone();
                     let shutdown = shutdown.clone();
-                    let worker = udp::UdpWorker::new(socket, handler, runtime)?;
+                    let worker = udp::UdpWorker::new(socket, handler.clone(), runtime)?;
                     tasks.spawn_blocking(move || worker.run(&shutdown));
                 }
                 sockets.tcp.set_nonblocking(true)?;
                 let listener = tokio::net::TcpListener::from_std(sockets.tcp)?;
-                tasks.spawn(tcp::serve_tcp(listener, resolver.clone(), shutdown.clone()));
+                tasks.spawn(tcp::serve_tcp(listener, self.handlers.clone(), shutdown.clone()));
             }
             info!(addresses = ?self.own_addresses, "listening for DNS queries");
             while let Some(ended) = tasks.join_next().await {
@@ -85,8 +83,9 @@ impl DnsServer {
 
     /// Serves a DNS-over-TLS connection (RFC 7858) until it closes. It counts toward the TCP connection limit.
     pub async fn serve_secured(&self, stream: impl AsyncRead + AsyncWrite + Unpin, client: IpAddr) {
-        let permit = self.resolver.connections.acquire(client);
-        tcp::serve_connection(stream, SocketAddr::new(client, 0), "tls", &self.resolver, permit).await;
+        let handler = self.handlers.next_handler();
+        let permit = handler.resolver().connections.acquire(client);
+        tcp::serve_connection(stream, SocketAddr::new(client, 0), "tls", &handler, permit).await;
     }
 
     /// Answers a DNS-over-HTTPS request (RFC 8484).
@@ -95,7 +94,7 @@ impl DnsServer {
             Ok(packet) => packet,
             Err(refused) => return https::refusal_response(refused),
         };
-        let handler = DnsHandler::new(self.resolver.clone(), CONNECTION_BYTES_MAX);
+        let handler = self.handlers.next_handler();
         let peer = SocketAddr::new(client, 0);
         let started = Instant::now();
         let answer = handler.answer_packet(packet.to_vec(), peer, Protocol::Tcp).await;

@@ -2,25 +2,25 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::stream::{self, FuturesUnordered, StreamExt};
+use bytes::BytesMut;
+use futures::SinkExt;
+use futures::stream::{FuturesUnordered, StreamExt};
 use hickory_server::net::xfer::Protocol;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::codec::{Framed, FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::cache::CONNECTION_BYTES_MAX;
 use crate::handler::DnsHandler;
+use crate::handler_pool::DnsHandlerPool;
 use crate::permits::DnsPermit;
 use crate::query_metrics::QueryMetrics;
-use crate::resolver::DnsResolver;
 
 /// Backoff after a failed accept, for example when out of file descriptors.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -29,17 +29,15 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 /// that may wait for recursors.
 const QUESTIONS_MAX: usize = 64;
 
-/// What the questions of one connection share.
-struct ConnectionResponder<W> {
-    handler: DnsHandler,
-    metrics: QueryMetrics,
-    peer: SocketAddr,
-    /// Held while one answer is written, so that answers do not interleave.
-    writer: Mutex<W>,
-}
+/// The size of one read, which holds about 50 questions.
+const READ_BYTES: usize = 4 << 10;
+
+/// Size of the unsent answers from which no further question is read. Up to it, the answers to questions that arrived
+/// together share one write. Beyond it, they would pile up for a client that does not read them.
+const BATCH_BYTES: usize = 32 << 10;
 
 /// Accepts connections until `shutdown`, then closes them all.
-pub(crate) async fn serve_tcp(listener: TcpListener, resolver: Arc<DnsResolver>, shutdown: CancellationToken) {
+pub(crate) async fn serve_tcp(listener: TcpListener, handlers: Arc<DnsHandlerPool>, shutdown: CancellationToken) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -56,12 +54,12 @@ pub(crate) async fn serve_tcp(listener: TcpListener, resolver: Arc<DnsResolver>,
             }
         };
 
-        let permit = resolver.connections.acquire(peer.ip());
-        let resolver = resolver.clone();
+        let handler = handlers.next_handler();
+        let permit = handler.resolver().connections.acquire(peer.ip());
         connections.spawn(async move {
             // A failure only adds latency.
             let _ = stream.set_nodelay(true);
-            serve_connection(stream, peer, "tcp", &resolver, permit).await;
+            serve_connection(stream, peer, "tcp", &handler, permit).await;
         });
     }
     connections.shutdown().await;
@@ -72,11 +70,11 @@ pub(crate) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     peer: SocketAddr,
     transport: &'static str,
-    resolver: &Arc<DnsResolver>,
+    handler: &DnsHandler,
     permit: DnsPermit,
 ) {
     let ended = tokio::select! {
-        ended = answer_questions(stream, peer, transport, resolver, &permit) => ended,
+        ended = answer_questions(stream, peer, transport, handler, &permit) => ended,
         () = permit.revoked() => Ok(()),
     };
     if let Err(error) = ended {
@@ -90,74 +88,70 @@ async fn answer_questions(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     peer: SocketAddr,
     transport: &'static str,
-    resolver: &Arc<DnsResolver>,
+    handler: &DnsHandler,
     permit: &DnsPermit,
 ) -> io::Result<()> {
-    let (reader, writer) = tokio::io::split(stream);
-    let responder = ConnectionResponder {
-        handler: DnsHandler::new(resolver.clone(), CONNECTION_BYTES_MAX),
-        metrics: QueryMetrics::new(transport),
-        peer,
-        writer: Mutex::new(writer),
+    let metrics = &QueryMetrics::new(transport);
+    let answer = |packet: BytesMut| async move {
+        let started = std::time::Instant::now();
+        let answer = handler.answer_packet(packet.to_vec(), peer, Protocol::Tcp).await;
+        metrics.record_questions(1, started);
+        answer
     };
-    // Unlike a future, a stream keeps a partly read message when another branch of `select!` wins.
-    let mut questions = pin!(stream::unfold(reader, |mut reader| async move {
-        let read = read_message(&mut reader).await;
-        Some((read, reader))
-    }));
+    let (reader, writer) = tokio::io::split(stream);
+    let mut questions = FramedRead::with_capacity(reader, message_codec(), READ_BYTES);
+    let mut answers = FramedWrite::new(writer, message_codec());
     let mut answering = FuturesUnordered::new();
     let mut is_reading = true;
+    // Since when answers have been waiting to be sent.
+    let mut unsent_since = None;
     // A client that has closed only its sending side still gets its answers.
-    while is_reading || !answering.is_empty() {
-        let idle = resolver.config.load().tcp_idle;
-        // Answers must not pile up for a client that does not read them.
-        let has_room = answering.len() < QUESTIONS_MAX && responder.writer.try_lock().is_ok();
+    while is_reading || !answering.is_empty() || unsent_since.is_some() {
+        let has_room = answering.len() < QUESTIONS_MAX && answers.write_buffer().len() < BATCH_BYTES;
+        let is_up_to_client = answering.is_empty() || unsent_since.is_some();
+        let timeout = async move {
+            let idle = handler.resolver().config.load().tcp_idle;
+            sleep_until(unsent_since.unwrap_or_else(Instant::now) + idle).await;
+        };
         tokio::select! {
             biased;
-            Some(answered) = answering.next() => is_reading &= answered?,
-            Some(read) = questions.next(), if is_reading && has_room => match read? {
+            Some(answered) = answering.next() => match answered {
+                Some(message) => {
+                    answers.start_send_unpin(Vec::<u8>::as_slice(&message))?;
+                    unsent_since.get_or_insert_with(Instant::now);
+                }
+                // After something that is not a query, the connection is of no use.
+                None => is_reading = false,
+            },
+            read = questions.next(), if is_reading && has_room => match read {
                 Some(packet) => {
                     permit.mark_used();
-                    answering.push(responder.answer(packet, idle));
+                    answering.push(answer(packet?));
                 }
                 None => is_reading = false,
             },
-            () = sleep(idle), if answering.is_empty() => return Err(io::ErrorKind::TimedOut.into()),
+            sent = SinkExt::<&[u8]>::flush(&mut answers), if unsent_since.is_some() => {
+                sent?;
+                unsent_since = None;
+            }
+            () = timeout, if is_up_to_client => return Err(io::ErrorKind::TimedOut.into()),
         }
     }
     Ok(())
 }
 
-impl<W: AsyncWrite + Unpin> ConnectionResponder<W> {
-    /// Answers one packet. Returns `false` if it is not a query, after which the connection is of no use.
-    async fn answer(&self, packet: Vec<u8>, write_timeout: Duration) -> io::Result<bool> {
-        let started = Instant::now();
-        let answer = self.handler.answer_packet(packet, self.peer, Protocol::Tcp).await;
-        self.metrics.record_questions(1, started);
-        let Some(answer) = answer else { return Ok(false) };
-        let mut writer = self.writer.lock().await;
-        timeout(write_timeout, write_message(&mut *writer, &answer)).await??;
-        Ok(true)
-    }
+/// Sends a query to another server, and returns its response.
+pub(crate) async fn exchange_messages(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    query: &[u8],
+) -> io::Result<Vec<u8>> {
+    let mut messages = Framed::new(stream, message_codec());
+    messages.send(query).await?;
+    let response = messages.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
+    Ok(response.to_vec())
 }
 
-/// The next message, or `None` when the client has closed the connection between two messages.
-pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
-    let length = match stream.read_u16().await {
-        Ok(length) => length,
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut message = vec![0; usize::from(length)];
-    stream.read_exact(&mut message).await?;
-    Ok(Some(message))
-}
-
-pub(crate) async fn write_message(stream: &mut (impl AsyncWrite + Unpin), answer: &[u8]) -> io::Result<()> {
-    let Ok(length) = u16::try_from(answer.len()) else { return Err(io::ErrorKind::InvalidData.into()) };
-    let mut message = Vec::with_capacity(2 + answer.len());
-    message.extend_from_slice(&length.to_be_bytes());
-    message.extend_from_slice(answer);
-    stream.write_all(&message).await?;
-    stream.flush().await
+/// Each message follows its length in two bytes (RFC 1035, section 4.2.2).
+fn message_codec() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder().length_field_type::<u16>().new_codec()
 }

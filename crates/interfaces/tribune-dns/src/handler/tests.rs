@@ -1,5 +1,6 @@
 //! Handler tests with valid and malformed packets, without sockets.
 
+mod connections;
 mod federation;
 mod sizes;
 mod stock_server;

@@ -34,8 +34,8 @@ async fn srv_answers_include_addresses_over_udp_and_tcp() {
     server
         .client(|client| {
             let plain = client.udp(&question("web.service.consul.", RecordType::SRV));
-            // All instances fit into 512 bytes only without their addresses.
-            assert_eq!((plain.answers.len(), plain.additionals.len()), (10, 0));
+            // All instances fit into 512 bytes only without most of their addresses.
+            assert_eq!((plain.answers.len(), plain.additionals.len()), (10, 2));
             assert!(plain.metadata.authoritative && !plain.metadata.truncation);
             assert_eq!(plain.metadata.id, 4711);
 

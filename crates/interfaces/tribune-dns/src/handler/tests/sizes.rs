@@ -69,6 +69,15 @@ fn the_documented_numbers_of_instances_fit_into_8192_bytes() {
 }
 
 #[test]
+fn every_address_of_a_large_answer_points_to_its_target() {
+    let packet = query_packet(WEB, RecordType::SRV, Some(16_384));
+    let response = answered(&with_addresses(200, config()), &packet).unwrap();
+    assert_eq!(Message::from_vec(&response).unwrap().additionals.len(), 200);
+    assert_eq!(response.windows(4).filter(|bytes| *bytes == b"_web").count(), 1);
+    assert_eq!(response.windows(5).filter(|bytes| *bytes == b"\x04addr").count(), 200);
+}
+
+#[test]
 fn a_thousand_instances_fit_into_the_largest_message() {
     let handler = with_addresses(1000, config());
     for record_type in [RecordType::A, RecordType::SRV] {
@@ -96,7 +105,7 @@ fn samples_are_random_and_have_all_their_addresses() {
 
 #[test]
 fn compression_can_be_disabled() {
-    for (is_disabled, expected) in [(false, 2), (true, 4)] {
+    for (is_disabled, expected) in [(false, 1), (true, 4)] {
         let mut settings = config();
         settings.zone.disable_compression = is_disabled;
         let response = answered(&with_addresses(3, settings), &foreign(WEB)).unwrap();

@@ -45,7 +45,14 @@ async fn the_stock_server_gives_the_same_responses() {
             let response = send(address, &packet, transport).await;
             let expected = own.answer_packet(packet.clone(), PEER, protocol).await.unwrap();
             // The header has the flags and the number of records, whose choice is random.
-            assert_eq!(Header::from_bytes(&response).unwrap(), Header::from_bytes(&expected).unwrap(), "{name}");
+            let [stock, own] = [&response, &expected].map(|packet| Header::from_bytes(packet).unwrap());
+            assert_eq!(stock.metadata, own.metadata, "{name}");
+            if own.metadata.truncation {
+                // hickory compresses fewer names, so a full datagram may lose one more record.
+                assert!(own.counts.answers - stock.counts.answers <= 1, "{name}: {stock:?}");
+            } else {
+                assert_eq!(stock.counts, own.counts, "{name}");
+            }
             assert!(Message::from_vec(&response).is_ok(), "{name}");
         }
     }
