@@ -4,8 +4,9 @@
 //! write, that doubles the calls to every follower, and the next entry queues behind the notice. A notice is therefore
 //! held back briefly, and dropped if an append follows, because that has the same commit index or a later one.
 //!
-//! No acknowledgement depends on a notice. One is sent at once after an isolated write, and whenever a follower waits
-//! for it, so only stale reads and watchers at a follower can see the last write of a burst later.
+//! No acknowledgement depends on a notice: a follower that has forwarded a write learns of the commit from the reply. One
+//! is sent at once after an isolated write, and whenever a follower waits for it to serve a read, so only stale reads
+//! and watchers at a follower can see the last write of a burst later.
 
 use std::time::Duration;
 
@@ -16,8 +17,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::types::TypeConfig;
 
-/// The longest gap between two writes of a burst, and so the longest time for which a notice is held back. It covers a
-/// client's round trip between availability zones.
+/// The bounds of the gap between two writes of a burst, which is also the time for which a notice is held back. The upper
+/// one covers a client's round trip between availability zones.
+const BURST_GAP_MIN: Duration = Duration::from_micros(500);
 const BURST_GAP_MAX: Duration = Duration::from_millis(5);
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -34,6 +36,8 @@ struct PendingAppends<S> {
     announced: u64,
     /// Whether the last entries came soon after the previous call.
     is_burst: bool,
+    /// When the last append was passed on. The next one is requested when its call has ended.
+    sent_at: Instant,
 }
 
 impl CommitNotices {
@@ -51,11 +55,17 @@ impl CommitNotices {
     where
         S: Stream<Item = Append> + Unpin,
     {
-        let pending =
-            PendingAppends { appends: appends.fuse(), awaited: self.0.subscribe(), announced: 0, is_burst: false };
+        let pending = PendingAppends {
+            appends: appends.fuse(),
+            awaited: self.0.subscribe(),
+            announced: 0,
+            is_burst: false,
+            sent_at: Instant::now(),
+        };
         futures::stream::unfold(pending, |mut pending| async {
             let append = pending.next_append().await?;
             pending.announced = append.leader_commit.map_or(0, |commit| commit.index);
+            pending.sent_at = Instant::now();
             Some((append, pending))
         })
     }
@@ -63,7 +73,10 @@ impl CommitNotices {
 
 impl<S: Stream<Item = Append> + Unpin> PendingAppends<S> {
     async fn next_append(&mut self) -> Option<Append> {
-        let burst_ends = Instant::now() + BURST_GAP_MAX;
+        // A client that is as far away as the follower sends its next write within the time of a call. A longer wait
+        // would only delay the watchers at that follower.
+        let gap = (2 * self.sent_at.elapsed()).clamp(BURST_GAP_MIN, BURST_GAP_MAX);
+        let burst_ends = Instant::now() + gap;
         let mut append = self.appends.next().await?;
         let announced = self.announced;
         while append.entries.is_empty() && self.is_burst {
@@ -144,6 +157,18 @@ mod tests {
         assert_eq!(replication.sent_at_once(), None);
         sleep(2 * BURST_GAP_MAX).await;
         assert_eq!(replication.sent_at_once(), Some((0, 1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_notice_is_held_back_for_twice_the_time_of_the_last_call() {
+        for (call_ms, held_ms) in [(0, 1), (2, 4), (50, 5)] {
+            let mut replication = Replication::in_burst();
+            sleep(Duration::from_millis(call_ms)).await;
+            let started = Instant::now();
+            replication.generate(None, 1);
+            replication.sent.next().await.unwrap();
+            assert_eq!(started.elapsed(), Duration::from_millis(held_ms));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -161,16 +161,32 @@ pub(crate) struct ProposeCall {
     /// The token that the proposer has authorized the write with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) caller: Option<TokenReference>,
+    /// Whether the proposer takes the reply as the notice of the commit. Version 0.1 waits for one from the leader.
+    #[serde(default)]
+    pub(crate) needs_no_notice: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ProposeReply {
-    Done { index: u64, reply: ApplyResult },
+    Done {
+        index: u64,
+        /// The term of the entry. Version 0.1 leaves it out, and sends a commit notice instead.
+        #[serde(default)]
+        term: Option<u64>,
+        reply: ApplyResult,
+    },
     NotLeader,
     Busy,
     TooLong,
-    DiskFull { directory: String, available: u64, needed: u64 },
-    NotUnderstood { needed: FeatureLevel, held_back_by: String },
+    DiskFull {
+        directory: String,
+        available: u64,
+        needed: u64,
+    },
+    NotUnderstood {
+        needed: FeatureLevel,
+        held_back_by: String,
+    },
     Unknown(String),
     Revoked(TokenRevoked),
     OverQuota(DatacenterQuota),

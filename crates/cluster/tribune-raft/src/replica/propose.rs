@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use openraft::raft::ClientWriteResponse;
+use openraft::raft::{AppendEntriesRequest, ClientWriteResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -30,7 +30,9 @@ use crate::disk_space::DiskReservation;
 use crate::error::Error;
 use crate::faults::Fault;
 use crate::transport::RaftMethod;
-use crate::types::{ApplyResult, CommittedLeaderId, LogProposal, ProposalAuthor, ProposalResponder, TypeConfig};
+use crate::types::{
+    ApplyResult, CommittedLeaderId, LogId, LogProposal, ProposalAuthor, ProposalResponder, TypeConfig, log_id,
+};
 use crate::wire::{PROPOSAL_BYTES_MAX, ProposeCall, ProposeReply};
 
 /// Maximum number of pending proposals. At typical rates this is a fraction of a second of work; more would only add
@@ -57,7 +59,7 @@ pub(crate) struct WritePermit {
 /// The outcome of one attempt to write.
 pub(super) enum ProposeAttempt {
     /// The entry was committed at this index, or 0 if the proposal was rejected without an entry.
-    Done { index: u64, reply: ApplyResult },
+    Done { index: u64, term: Option<u64>, reply: ApplyResult },
     /// The proposal is not committed and never will be: the target is not the leader or was not reached.
     NotLeader,
     /// A retry would not help, or could apply the write twice.
@@ -208,7 +210,7 @@ impl Replica {
                 _ => self.propose_for(caller.as_ref(), proposal.clone(), term, hold).await,
             };
             match attempt {
-                ProposeAttempt::Done { index, reply } => return Ok((index, reply)),
+                ProposeAttempt::Done { index, reply, .. } => return Ok((index, reply)),
                 ProposeAttempt::Failed(error) => return Err(error),
                 ProposeAttempt::NotLeader => {}
             }
@@ -308,11 +310,14 @@ impl Replica {
                     timed.record();
                 }
                 debug!(index = written.log_id.index, "committed and applied a write");
-                ProposeAttempt::Done { index: written.log_id.index, reply: written.data }
+                let term = Some(written.log_id.committed_leader_id().term);
+                ProposeAttempt::Done { index: written.log_id.index, term, reply: written.data }
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => match claimed {
                 // The command names a term, so no later leader would accept it either.
-                Some(term) if !self.leads_in(term) => ProposeAttempt::Done { index: 0, reply: superseded_result() },
+                Some(term) if !self.leads_in(term) => {
+                    ProposeAttempt::Done { index: 0, term: None, reply: superseded_result() }
+                }
                 _ => ProposeAttempt::NotLeader,
             },
             Ok(Err(error)) => {
@@ -403,12 +408,17 @@ impl Replica {
         };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
-        let request = ProposeCall { proposal, hold_ms, caller };
+        let request = ProposeCall { proposal, hold_ms, caller, needs_no_notice: true };
 
         // The leader responds within the hold timeout; the margin lets its response arrive.
         let deadline = Instant::now() + hold + RESPONSE_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, request, deadline).await {
-            Ok(ProposeReply::Done { index, reply }) => ProposeAttempt::Done { index, reply },
+            Ok(ProposeReply::Done { index, term, reply }) => {
+                if let Some(term) = term {
+                    self.learn_commit(log_id(term, index)).await;
+                }
+                ProposeAttempt::Done { index, term, reply }
+            }
             Ok(ProposeReply::NotLeader) => ProposeAttempt::NotLeader,
             Ok(ProposeReply::Busy) => ProposeAttempt::Failed(Error::Busy),
             Ok(ProposeReply::TooLong) => ProposeAttempt::Failed(Error::TooLong(PROPOSAL_BYTES_MAX)),
@@ -429,11 +439,27 @@ impl Replica {
         }
     }
 
+    /// Tells this server's Raft that an entry is committed, as the leader's next append would. It applies the entry as
+    /// soon as it has it from that leader, so the write becomes visible here without another call.
+    async fn learn_commit(&self, committed: LogId) {
+        let vote = self.0.metrics.borrow_watched().vote;
+        // The leader of another term sends its own commit index, and a refill has its own rules.
+        let is_from_own_leader = vote.is_committed() && vote.leader_id().term == committed.committed_leader_id().term;
+        let is_applied = *self.0.applied.borrow() >= committed.index;
+        if is_applied || !is_from_own_leader || !self.0.recovery.is_complete() || self.has_stopped() {
+            return;
+        }
+        let notice =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };
+        // The write is committed whatever the result. A stalled Raft must not keep that from its client.
+        let _ = tokio::time::timeout(self.0.config.retry_interval(), self.0.raft.append_entries(notice)).await;
+    }
+
     /// Implements [`Fault::AcknowledgedEarly`]: acknowledges as soon as the entry is in the local log.
     async fn acknowledge_early(&self, proposal: LogProposal) -> ProposeAttempt {
         match self.0.raft.client_write_ff(proposal, None).await {
             Ok(()) if self.is_leader_now() => {
-                ProposeAttempt::Done { index: 0, reply: ApplyResult::Outcome(CommandOutcome::Applied) }
+                ProposeAttempt::Done { index: 0, term: None, reply: ApplyResult::Outcome(CommandOutcome::Applied) }
             }
             _ => ProposeAttempt::NotLeader,
         }

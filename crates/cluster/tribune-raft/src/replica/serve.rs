@@ -341,12 +341,15 @@ impl Replica {
     }
 
     async fn serve_propose(&self, body: &[u8]) -> Result<ProposeReply, ServeError> {
-        let ProposeCall { proposal, hold_ms, caller } = self.open_envelope::<ProposeCall>(body)?.payload;
+        let ProposeCall { proposal, hold_ms, caller, needs_no_notice } =
+            self.open_envelope::<ProposeCall>(body)?.payload;
         let timeout = Duration::from_millis(hold_ms).min(self.0.config.rpc_hold_timeout);
         Ok(match self.propose_for(caller.as_ref(), proposal, None, timeout).await {
-            ProposeAttempt::Done { index, reply } => {
-                self.0.network.commit_notices.release(index);
-                ProposeReply::Done { index, reply }
+            ProposeAttempt::Done { index, term, reply } => {
+                if !needs_no_notice {
+                    self.0.network.commit_notices.release(index);
+                }
+                ProposeReply::Done { index, term, reply }
             }
             ProposeAttempt::NotLeader => ProposeReply::NotLeader,
             ProposeAttempt::Failed(Error::Busy) => ProposeReply::Busy,

@@ -72,6 +72,23 @@ async fn follower_does_not_forward_noop_write() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_sees_each_forwarded_write_without_a_commit_notice() {
+    const WRITES: u32 = 50;
+    let cluster = Cluster::bootstrap(3).await;
+    let follower = cluster.get(cluster.follower().await);
+    cluster.network.set_round_trip(Duration::from_millis(2));
+    let before = cluster.network.call_count(RaftMethod::AppendEntries);
+    for number in 0..WRITES {
+        propose(follower, register(number, "web")).await;
+        assert!(holds(follower, number));
+    }
+    // One append for each follower, and the notices of the first write, which is not yet part of a burst.
+    let calls = cluster.network.call_count(RaftMethod::AppendEntries) - before;
+    assert!(calls <= u64::from(2 * WRITES + 4), "{calls} appends for {WRITES} writes");
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_failover_keeps_acknowledged_writes() {
     let mut cluster = Cluster::bootstrap(3).await;
     for number in 0..20 {
