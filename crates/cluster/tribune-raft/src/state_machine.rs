@@ -14,6 +14,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tribune_core::{Change, CommandOutcome, Index, State, Topic};
 use tribune_history::AppliedEntry;
 
@@ -31,6 +32,10 @@ use crate::types::{
 };
 use crate::visible_index::VisibleIndex;
 use crate::watches::TopicWatches;
+
+/// Number of touched topics from which a batch, such as the deletion of a large tree, counts as large. All watchers then
+/// check their own topics, which takes less time than looking for those of each.
+const LARGE_BATCH_TOPICS_MIN: usize = 50_000;
 
 /// The state machine of one replica.
 #[derive(Debug)]
@@ -53,6 +58,8 @@ pub(crate) struct StateMachine {
     /// Set before anything is applied.
     pub(crate) history: Option<HistoryFeed>,
     offload: BlockingPool,
+    /// The tasks that free what large batches have replaced.
+    freeing: JoinSet<()>,
     metrics: ApplyMetrics,
     /// Whether this server is the leader, which selects some metrics.
     pub(crate) leads: Arc<AtomicBool>,
@@ -79,6 +86,7 @@ impl StateMachine {
             hashes,
             history: None,
             offload,
+            freeing: JoinSet::new(),
             metrics: ApplyMetrics::new(),
             leads: Arc::default(),
             before: State::default(),
@@ -170,6 +178,17 @@ impl StateMachine {
         self.applied_index.send_replace(index);
     }
 
+    /// Frees a large value where that does not hold up the next batch.
+    fn free_elsewhere(&mut self, garbage: impl Send + 'static) {
+        // The set keeps finished tasks until they are joined.
+        while self.freeing.try_join_next().is_some() {}
+        let offload = self.offload;
+        self.freeing.spawn(async move {
+            // A destructor that panics has been logged.
+            let _ = offload.run_blocking(move || drop(garbage)).await;
+        });
+    }
+
     /// Implements [`Fault::AppliedOutOfOrder`]: the last command of a batch is applied first.
     async fn apply_out_of_order<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
@@ -254,13 +273,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             responses.extend(responder.map(|responder| (responder, reply)));
         }
 
+        let replaced = self.published.load_full();
         self.publish_state();
         for (responder, reply) in responses {
             responder.send(reply);
         }
 
-        if effects.all_topics {
+        if effects.all_topics || effects.topics.len() >= LARGE_BATCH_TOPICS_MIN {
             self.watches.notify_all();
+            self.free_elsewhere((replaced, effects.topics));
         } else {
             self.watches.notify_topics(&effects.topics);
         }
