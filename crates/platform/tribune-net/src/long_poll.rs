@@ -13,6 +13,7 @@
 use std::future::{pending, poll_fn, ready};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::Poll;
+use std::time::Duration;
 
 use futures::FutureExt;
 use http::header::CONNECTION;
@@ -23,10 +24,20 @@ use hyper::service::Service;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 use crate::client_stream::ClientStream;
 use crate::connection_service::{ConnectionService, OutgoingResponse, ResponseFuture, copy_uri};
+
+/// Number of woken tasks from which they go before a new long poll. Fewer take less than a tick of the timer.
+const BACKLOG_TASKS_MIN: usize = 100;
+/// The time in which a server sends one response that is ready.
+const RESPONSE_TIME: Duration = Duration::from_micros(10);
+/// Maximum delay of a long poll behind woken tasks.
+const BACKLOG_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Predicts whether a `GET` with this query string will block for long. A wrong guess costs time or memory but does not
 /// affect the response.
@@ -139,6 +150,10 @@ impl<'a> LongPollService<'a> {
         stream: &mut ClientStream,
         closing: &CancellationToken,
     ) -> bool {
+        if let Some(delay) = backlog_delay(Handle::current().metrics().global_queue_depth()) {
+            debug!(?delay, "delaying a long poll because the responses to many others are ready");
+            Box::pin(sleep(delay)).await;
+        }
         let Ok(response) = tokio::select! {
             biased;
             response = response => response,
@@ -191,6 +206,17 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
         // hyper gets a future that never completes. `serve` drops it with hyper's state, and awaits the real one.
         Box::pin(pending())
     }
+}
+
+/// Returns for how long a new long poll stands back while `woken` tasks wait in the runtime's global queue.
+///
+/// A change wakes its watchers from another thread, which puts them there. tokio prefers the tasks that a socket has
+/// woken, so the last watcher would get the change only after all others have sent their next request.
+fn backlog_delay(woken: usize) -> Option<Duration> {
+    if woken < BACKLOG_TASKS_MIN {
+        return None;
+    }
+    Some(RESPONSE_TIME.saturating_mul(u32::try_from(woken).unwrap_or(u32::MAX)).min(BACKLOG_DELAY_MAX))
 }
 
 /// Copies the URI and headers out of hyper's read buffer, which they would otherwise keep alive.
