@@ -9,6 +9,7 @@ mod failover;
 mod fleet;
 mod http;
 mod install;
+mod keys;
 mod kv;
 mod memory;
 mod nacos;
@@ -31,6 +32,7 @@ use tribune_integration::TestCluster;
 pub(crate) use backup::BackedUpServer;
 pub(crate) use dns::question as srv_question;
 pub(crate) use fleet::{FleetArguments, FleetFigure, ReadRates};
+pub(crate) use keys::{KEY_CASES, KeyStore};
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
 pub(crate) use nacos::run as nacos;
 pub(crate) use production::{ProductionLoad, ProductionShape};
@@ -88,6 +90,8 @@ pub(crate) enum Figure {
     Fleet,
     /// One server: the time and memory of saving, verifying and restoring a backup. See `--backup-megabytes`.
     Backup,
+    /// Three members: keys, locks and watches. See `--etcd`.
+    Keys,
 }
 
 /// Duration and load settings from the command line.
@@ -132,7 +136,8 @@ impl Figure {
             | Self::WanRead
             | Self::WanLossy
             | Self::Fleet
-            | Self::Backup => Ok(Readings::new()),
+            | Self::Backup
+            | Self::Keys => Ok(Readings::new()),
         }
     }
 
@@ -153,6 +158,12 @@ impl Figure {
                 | Self::Fleet
                 | Self::Backup
         ) && !Self::CLUSTERED.contains(&self)
+            && !self.is_ranked()
+    }
+
+    /// Returns whether this benchmark ends in the table of ratios to the best peer.
+    pub(crate) fn is_ranked(self) -> bool {
+        matches!(self, Self::Keys)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

@@ -1,4 +1,4 @@
-//! HTTP load generator: closed-loop for throughput, or at a fixed rate for latency.
+//! Load generators: closed-loop for throughput, and at a fixed rate or one request at a time for latency.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,13 +9,29 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 
+use crate::record::median;
 use crate::wire::{Connection, Response};
 
 /// Time that a run may wait for outstanding responses after it ends.
-const GRACE: Duration = Duration::from_secs(20);
+pub(crate) const GRACE: Duration = Duration::from_secs(20);
 
 /// Upper bound of the histogram, above every request timeout. Longer latencies are clamped to it.
 const LATENCY_MAX: Duration = Duration::from_secs(600);
+
+/// The fewest times from which [`Samples`] takes a median, however long each takes.
+const SAMPLES_MIN: usize = 3;
+
+/// A client of any protocol, for [`rate`].
+pub(crate) trait LoadClient: Send + 'static {
+    /// Does one operation, and fails unless its result is right. `iteration` counts the earlier ones of this client.
+    fn call(&mut self, iteration: u64) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// The times of operations that run one after the other. The first is a warm-up, and does not count.
+pub(crate) struct Samples {
+    end: Instant,
+    milliseconds: Vec<f64>,
+}
 
 /// Statistics of one run.
 pub(crate) struct LoadStats {
@@ -86,7 +102,55 @@ impl LoadStats {
     }
 }
 
-/// Runs one load. `request` receives the client's number and the number of requests that it has sent so far.
+impl Samples {
+    /// Starts to collect times for about `duration`.
+    pub(crate) fn during(duration: Duration) -> Self {
+        Self { end: Instant::now() + duration, milliseconds: Vec::new() }
+    }
+
+    pub(crate) fn needs_more(&self) -> bool {
+        self.milliseconds.len() <= SAMPLES_MIN || Instant::now() < self.end
+    }
+
+    pub(crate) fn add(&mut self, time: Duration) {
+        self.milliseconds.push(time.as_secs_f64() * 1000.0);
+    }
+
+    /// Returns the median, once no more times are needed.
+    pub(crate) fn median_ms(&self) -> f64 {
+        median(&self.milliseconds[1..])
+    }
+}
+
+/// Calls all clients at full speed, and returns their operations per second. Fails with the first that fails.
+pub(crate) async fn rate(clients: Vec<impl LoadClient>, duration: Duration) -> Result<f64> {
+    let started = Instant::now();
+    let mut running = JoinSet::new();
+    for mut client in clients {
+        running.spawn(async move {
+            let mut calls = 0;
+            while calls == 0 || started.elapsed() < duration {
+                client.call(calls).await?;
+                calls += 1;
+            }
+            anyhow::Ok(calls)
+        });
+    }
+
+    let all = async {
+        let mut total = 0;
+        while let Some(calls) = running.join_next().await {
+            total += calls??;
+        }
+        Ok(total as f64 / started.elapsed().as_secs_f64())
+    };
+    match tokio::time::timeout(duration + GRACE, all).await {
+        Ok(rate) => rate,
+        Err(_) => bail!("no response within {GRACE:?}"),
+    }
+}
+
+/// Runs one HTTP load. `request` receives the client's number and the number of requests that it has sent so far.
 pub(crate) async fn run<R, C>(address: SocketAddr, profile: LoadProfile, request: R, right: C) -> Result<LoadStats>
 where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
@@ -177,6 +241,20 @@ mod tests {
         let stats = run(server.address, profile, |_, _| request("GET", "/", ""), |response| response.status == 200);
         let error = stats.await.unwrap().verified().err().unwrap().to_string();
         assert!(error.ends_with("were wrong: 403 denied"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn one_failed_call_fails_the_whole_rate() {
+        struct FailsAt(u64);
+        impl LoadClient for FailsAt {
+            async fn call(&mut self, iteration: u64) -> Result<()> {
+                tokio::task::yield_now().await;
+                ensure!(iteration != self.0, "wrong answer");
+                Ok(())
+            }
+        }
+        let error = rate(vec![FailsAt(u64::MAX), FailsAt(3)], GRACE).await.unwrap_err();
+        assert_eq!(error.to_string(), "wrong answer");
     }
 
     #[test]

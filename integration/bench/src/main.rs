@@ -9,13 +9,16 @@ mod attacks;
 mod bare_proxy;
 mod ceiling;
 mod chart;
+mod comparison;
 mod dataset;
 mod figure;
 mod formation;
 mod load;
 mod machine;
+mod peer_process;
 mod process;
 mod progress;
+mod ranking;
 mod record;
 mod report;
 mod server;
@@ -28,6 +31,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 
+use crate::comparison::ComparisonArguments;
 use crate::figure::{Baseline, Figure, FleetArguments, IdleArguments, LoadOptions, Readings};
 use crate::machine::MachineInfo;
 use crate::progress::Progress;
@@ -57,7 +61,8 @@ struct Arguments {
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
     /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
-    /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers) and backup
+    /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers), backup,
+    /// and keys (beside etcd)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -107,6 +112,8 @@ struct Arguments {
     idle: IdleArguments,
     #[command(flatten)]
     fleet: FleetArguments,
+    #[command(flatten)]
+    comparison: ComparisonArguments,
 }
 
 /// The sizes and benchmarks that `--scale` selects.
@@ -187,7 +194,12 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     let info = RunInfo { machine, programs: programs.clone(), rounds, seconds, failures: Vec::new() };
     let mut bench = Bench::new(arguments, info, progress);
     bench.run(&programs).await;
-    report::print(&bench.info, &bench.records);
+    let table = if bench.arguments.only.iter().any(|figure| figure.is_ranked()) {
+        ranking::table(&bench.records, &programs[0].label)
+    } else {
+        report::table(&bench.info, &bench.records)
+    };
+    report::print(&bench.info, &table);
     bench.save()?;
     if let Some(path) = &bench.arguments.chart {
         let title = "Registrations per second with 64 clients";
@@ -225,6 +237,7 @@ impl Bench {
         tokio::task::block_in_place(|| self.distant(programs));
         tokio::task::block_in_place(|| self.fleet(programs));
         tokio::task::block_in_place(|| self.backups(programs));
+        tokio::task::block_in_place(|| self.keys(programs));
         self.progress.end();
     }
 

@@ -22,8 +22,8 @@ pub(crate) struct RunInfo {
     pub(crate) failures: Vec<String>,
 }
 
-/// Prints medians, and ratios when there is a peer.
-pub(crate) fn print(run: &RunInfo, records: &Records) {
+/// Prints the settings of a run, its table of results, and its failures.
+pub(crate) fn print(run: &RunInfo, table: &Table) {
     println!("{}", run.machine.line());
     for program in &run.programs {
         println!("{}: {}", program.label, program.version);
@@ -32,7 +32,7 @@ pub(crate) fn print(run: &RunInfo, records: &Records) {
         "medians of up to {} interleaved rounds of {} s; durable, all servers and clients on the same machine\n",
         run.rounds, run.seconds
     );
-    println!("{}", table(run, records));
+    println!("{table}");
     for failure in &run.failures {
         println!("not measured: {failure}");
     }
@@ -55,7 +55,8 @@ pub(crate) fn write_json(path: &Path, report: &Value) -> Result<()> {
     fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))
 }
 
-fn table(run: &RunInfo, records: &Records) -> Table {
+/// Returns the medians, and ratios when there is a peer.
+pub(crate) fn table(run: &RunInfo, records: &Records) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED);
     let mut header = vec!["benchmark".to_owned(), "unit".to_owned(), "instances".to_owned()];
@@ -81,7 +82,8 @@ fn table(run: &RunInfo, records: &Records) -> Table {
     table
 }
 
-fn right(text: String) -> Cell {
+/// Returns a cell that is aligned to the right.
+pub(crate) fn right(text: String) -> Cell {
     Cell::new(text).set_alignment(CellAlignment::Right)
 }
 

@@ -4,8 +4,9 @@
 //! generator would be the bottleneck. Supports only what the two servers send: `Content-Length` and chunked bodies.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use memchr::memmem::find;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -47,9 +48,22 @@ pub(crate) fn request(method: &str, path: &str, body: &str) -> Bytes {
 
 /// Encodes a request with the given token.
 pub(crate) fn with_token(token: &str, method: &str, path: &str, body: &str) -> Bytes {
+    with_header(("X-Consul-Token", token), method, path, body)
+}
+
+/// Encodes a request with one header of the caller's choice, and so without a token unless it is that header.
+pub(crate) fn with_header((name, value): (&str, &str), method: &str, path: &str, body: &str) -> Bytes {
     let length = body.len();
-    let headers = format!("Host: localhost\r\nX-Consul-Token: {token}\r\nContent-Length: {length}");
+    let headers = format!("Host: localhost\r\n{name}: {value}\r\nContent-Length: {length}");
     Bytes::from(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}"))
+}
+
+impl Response {
+    /// Fails unless the status is 200.
+    pub(crate) fn successful(self) -> Result<Self> {
+        ensure!(self.status == 200, "status {}: {:.200}", self.status, String::from_utf8_lossy(&self.body));
+        Ok(self)
+    }
 }
 
 impl Connection {
@@ -73,6 +87,24 @@ impl Connection {
         let fields = std::str::from_utf8(&self.buffer[..head.length])?.lines().filter_map(|line| line.split_once(": "));
         let response = fields.fold(hyper::Response::builder(), |response, (name, value)| response.header(name, value));
         Ok(response.status(head.status).body(self.body(&head).await?.into())?)
+    }
+
+    /// Sends a request whose response does not end. Its body is then read with [`Connection::next_chunk`].
+    pub(crate) async fn open_stream(&mut self, request: &[u8]) -> Result<()> {
+        self.stream.write_all(request).await?;
+        let head = self.head().await?;
+        ensure!(head.status == 200 && head.chunked, "status {} instead of a stream", head.status);
+        self.buffer.drain(..head.length);
+        Ok(())
+    }
+
+    /// Waits for the next part of a stream. Fails at its end.
+    pub(crate) async fn next_chunk(&mut self) -> Result<Vec<u8>> {
+        let data = self.chunk_at(0).await?;
+        ensure!(!data.is_empty(), "the stream has ended");
+        let chunk = self.buffer[data.clone()].to_vec();
+        self.buffer.drain(..data.end + 2);
+        Ok(chunk)
     }
 
     async fn body(&mut self, head: &Head) -> Result<Vec<u8>> {
@@ -102,25 +134,31 @@ impl Connection {
         let mut body = Vec::new();
         let mut at = start;
         loop {
-            let Some(line) = find(&self.buffer[at..], b"\r\n") else {
-                self.more().await?;
-                continue;
-            };
-            let size = std::str::from_utf8(&self.buffer[at..at + line])?;
-            let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
-            let from = at + line + 2;
-            let end = at + line + 2 + size + 2;
-            while self.buffer.len() < end {
-                self.more().await?;
-            }
-
-            body.extend_from_slice(&self.buffer[from..from + size]);
-            at = end;
-            if size == 0 {
+            let data = self.chunk_at(at).await?;
+            at = data.end + 2;
+            if data.is_empty() {
                 self.buffer.drain(..at);
                 return Ok(body);
             }
+            body.extend_from_slice(&self.buffer[data]);
         }
+    }
+
+    /// Buffers the chunk that starts at `at` with the line break after it, and returns the position of its data.
+    async fn chunk_at(&mut self, at: usize) -> Result<Range<usize>> {
+        let line = loop {
+            match find(&self.buffer[at..], b"\r\n") {
+                Some(line) => break line,
+                None => self.more().await?,
+            }
+        };
+        let size = std::str::from_utf8(&self.buffer[at..at + line])?;
+        let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
+        let from = at + line + 2;
+        while self.buffer.len() < from + size + 2 {
+            self.more().await?;
+        }
+        Ok(from..from + size)
     }
 
     async fn more(&mut self) -> Result<()> {

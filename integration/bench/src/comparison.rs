@@ -1,0 +1,133 @@
+//! Runs the benchmarks that are tables of rows, and end in a ranking.
+//!
+//! All rounds of a row follow each other, so that no other row evicts what its warm-up has cached. The products take
+//! turns within each round. The code blocks.
+
+use std::path::PathBuf;
+use std::thread;
+
+use anyhow::{Result, anyhow};
+use tokio::runtime::Handle;
+
+use crate::figure::{Figure, KEY_CASES, KeyStore};
+use crate::record::Measure;
+use crate::server::Program;
+use crate::{Bench, resolve_peer};
+
+/// Options for the benchmarks `keys`, `wide` and `wan-trips`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ComparisonArguments {
+    /// Measure only the rows of keys, wide and wan-trips whose names contain all words of one of these filters, such
+    /// as "dns agent,rack"
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<String>,
+    /// etcd binary to compare keys against
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+}
+
+/// A product, and the function that measures one round of a row on it.
+struct Contender<'a> {
+    label: &'a str,
+    round: Box<dyn FnMut() -> Result<f64> + 'a>,
+}
+
+impl ComparisonArguments {
+    fn selects(&self, measure: Measure) -> bool {
+        let name = measure.name.to_lowercase();
+        let matches = |filter: &String| filter.to_lowercase().split_whitespace().all(|word| name.contains(word));
+        self.rows.is_empty() || self.rows.iter().any(matches)
+    }
+}
+
+impl Bench {
+    /// Measures keys, locks and watches on three members of each product.
+    pub(crate) fn keys(&mut self, programs: &[Program]) {
+        let cases: Vec<_> = KEY_CASES.iter().filter(|case| self.arguments.comparison.selects(case.measure)).collect();
+        if !self.arguments.only.contains(&Figure::Keys) || cases.is_empty() {
+            return;
+        }
+        let mut stores = self.start_all("three servers", programs, KeyStore::start);
+        if let Some(path) = &self.arguments.comparison.etcd {
+            match resolve_peer(path).and_then(|path| KeyStore::start_etcd(&path)) {
+                Ok(store) => stores.push(("etcd", store)),
+                Err(error) => self.fail("three members of etcd", &error),
+            }
+        }
+
+        let duration = self.options.duration;
+        for case in cases {
+            let mut contenders = Vec::new();
+            for (label, store) in stores.iter().filter(|(_, store)| store.supports(case)) {
+                contenders.push(Contender { label, round: Box::new(move || store.round(case, duration)) });
+            }
+            self.take_turns(case.measure, self.arguments.rounds, contenders);
+        }
+    }
+
+    /// Starts all products at once, because most of that time is spent waiting. Returns those that have started.
+    fn start_all<'a, T: Send>(
+        &mut self,
+        description: &str,
+        programs: &'a [Program],
+        start: impl Fn(&Program) -> Result<T> + Sync,
+    ) -> Vec<(&'a str, T)> {
+        self.progress.set_status(format!("starting {description}"));
+        let runtime = Handle::current();
+        let start = |program| {
+            let _entered = runtime.enter();
+            start(program)
+        };
+        let results: Vec<_> = thread::scope(|scope| {
+            let threads: Vec<_> = programs.iter().map(|program| scope.spawn(move || start(program))).collect();
+            threads.into_iter().map(|thread| thread.join().unwrap_or(Err(anyhow!("the setup panicked")))).collect()
+        });
+
+        let mut started = Vec::new();
+        for (program, result) in programs.iter().zip(results) {
+            match result {
+                Ok(product) => started.push((program.label.as_str(), product)),
+                Err(error) => self.fail(&format!("{description} of {}", program.label), &error),
+            }
+        }
+        started
+    }
+
+    /// Measures one row. A product that fails in any round gets no result, because the others would flatter it.
+    fn take_turns(&mut self, measure: Measure, rounds: usize, mut contenders: Vec<Contender<'_>>) {
+        self.progress.set_status(measure.name.to_owned());
+        for _ in 0..rounds {
+            contenders.retain_mut(|contender| {
+                let reading = (contender.round)();
+                self.note_row(measure, contender.label, reading)
+            });
+            contenders.reverse();
+        }
+    }
+
+    /// Records one reading, or discards all of this row and product. Returns whether it has succeeded.
+    fn note_row(&mut self, measure: Measure, label: &str, reading: Result<f64>) -> bool {
+        let has_succeeded = reading.is_ok();
+        if !has_succeeded {
+            self.records.series.retain(|series| series.measure != measure || series.server != label);
+        }
+        self.note(&format!("\"{}\"", measure.name), 0, label, reading.map(|value| vec![(measure, value)]));
+        has_succeeded
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::Arguments;
+
+    #[test]
+    fn a_filter_selects_the_rows_with_all_of_its_words() {
+        let arguments = Arguments::parse_from(["tribune-bench", "--rows", "dns Agent,rack"]).comparison;
+        let selects = |name| arguments.selects(Measure::lower(name, ""));
+        assert!(selects("DNS SRV, 10 names, agent") && selects("HTTP services of one rack, server"));
+        assert!(!selects("DNS SRV, 10 names, server"));
+    }
+}
