@@ -11,7 +11,7 @@ use crate::wire::{Connection, Response, TOKEN, with_token};
 /// The management token, used for setup.
 pub(crate) const MANAGEMENT: &str = "6d616e61-6765-4d65-8e74-000000000001";
 /// The rules that the benchmarks need. The remaining rules are filler that each authorization has to skip.
-const USED: [&str; 7] = [
+const USED: [&str; 10] = [
     r#"service_prefix "web-" { policy = "write" }"#,
     r#"service_prefix "ring-" { policy = "write" }"#,
     r#"service_prefix "own-" { policy = "write" }"#,
@@ -19,6 +19,9 @@ const USED: [&str; 7] = [
     r#"agent_prefix "" { policy = "read" }"#,
     r#"session_prefix "" { policy = "write" }"#,
     r#"key_prefix "bench/" { policy = "write" }"#,
+    r#"key_prefix "nacos/" { policy = "write" }"#,
+    r#"event "bench" { policy = "write" }"#,
+    r#"operator = "read""#,
 ];
 /// Number of rules in the policy.
 const RULES: usize = 100;

@@ -9,7 +9,8 @@ use std::thread;
 use anyhow::{Result, anyhow};
 use tokio::runtime::Handle;
 
-use crate::figure::{Figure, KEY_CASES, KeyStore};
+use crate::figure::{Figure, KEY_CASES, KeyStore, LimitServer, Measurement, WideRow, WideSite, WideSize};
+use crate::ranking::KNOT;
 use crate::record::Measure;
 use crate::server::Program;
 use crate::{Bench, resolve_peer};
@@ -24,6 +25,14 @@ pub(crate) struct ComparisonArguments {
     /// etcd binary to compare keys against
     #[arg(long)]
     etcd: Option<PathBuf>,
+    /// knotd binary that serves the same DNS answers in wide, to show the limit of the machine
+    #[arg(long)]
+    knot: Option<PathBuf>,
+    /// nginx binary that serves the same HTTP responses in wide
+    #[arg(long)]
+    nginx: Option<PathBuf>,
+    #[command(flatten)]
+    size: WideSize,
 }
 
 /// A product, and the function that measures one round of a row on it.
@@ -63,6 +72,54 @@ impl Bench {
             }
             self.take_turns(case.measure, self.arguments.rounds, contenders);
         }
+    }
+
+    /// Measures every feature through every interface.
+    pub(crate) fn wide(&mut self, programs: &[Program]) {
+        let size = self.arguments.comparison.size;
+        let mut rows = WideRow::all(size);
+        rows.retain(|row| self.arguments.comparison.selects(row.measure));
+        if !self.arguments.only.contains(&Figure::Wide) || rows.is_empty() {
+            return;
+        }
+        let sites = self.start_all("two datacenters and their data", programs, |program| {
+            let site = WideSite::start(program, size)?;
+            site.settle().map(|()| site)
+        });
+
+        let duration = self.options.duration;
+        for row in &rows {
+            let mut contenders = Vec::new();
+            for (label, site) in &sites {
+                match Measurement::prepare(row, site) {
+                    Ok(Some(it)) => contenders.push(Contender { label, round: Box::new(move || it.round(duration)) }),
+                    Ok(None) => {}
+                    Err(error) => self.fail(&format!("\"{}\" of {label}", row.measure.name), &error),
+                }
+            }
+            if let Some((_, ours)) = sites.iter().find(|(label, _)| *label == programs[0].label) {
+                match self.limit_of(row, ours) {
+                    Ok(limit) => contenders.extend(limit),
+                    Err(error) => self.fail(&format!("the limit of \"{}\"", row.measure.name), &error),
+                }
+            }
+            self.take_turns(row.measure, row.rounds(self.arguments.rounds), contenders);
+        }
+    }
+
+    /// Starts Knot or nginx with the answers of `ours`, if the row has a limit and that binary was given.
+    fn limit_of<'a>(&self, row: &WideRow, ours: &'a WideSite) -> Result<Option<Contender<'a>>> {
+        let ComparisonArguments { knot, nginx, .. } = &self.arguments.comparison;
+        let Some(label) = LimitServer::label(row) else { return Ok(None) };
+        let Some(path) = (if label == KNOT { knot } else { nginx }) else { return Ok(None) };
+        let Some(mut measurement) = Measurement::prepare(row, ours)? else { return Ok(None) };
+        let server = LimitServer::take_over(&mut measurement, &resolve_peer(path)?)?;
+        let duration = self.options.duration;
+        let round = move || {
+            let _running = &server;
+            measurement.round(duration)
+        };
+        Ok(Some(Contender { label, round: Box::new(round) }))
     }
 
     /// Starts all products at once, because most of that time is spent waiting. Returns those that have started.

@@ -82,7 +82,7 @@ pub(crate) async fn send_all(
                 let response = connection.send(&write(number)).await?;
                 if response.status != 200 {
                     let text = String::from_utf8_lossy(&response.body).into_owned();
-                    bail!("write {number} returned {} {text}", response.status);
+                    bail!("write {number} returned {} {text:.300}", response.status);
                 }
             }
         });

@@ -22,6 +22,7 @@ mod wan_idle;
 mod wan_lossy;
 mod wan_read;
 mod watch;
+mod wide;
 
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ pub(crate) use wan_idle::{IdleArguments, once as wan_idle};
 pub(crate) use wan_lossy::DistantSites;
 pub(crate) use wan_read::LossyFederation;
 pub(crate) use watch::parked;
+pub(crate) use wide::{LimitServer, Measurement, WideRow, WideSite, WideSize};
 
 use crate::record::Measure;
 use crate::server::Server;
@@ -92,6 +94,8 @@ pub(crate) enum Figure {
     Backup,
     /// Three members: keys, locks and watches. See `--etcd`.
     Keys,
+    /// Every feature through every interface, in a large catalog. See `--names`, `--knot` and `--nginx`.
+    Wide,
 }
 
 /// Duration and load settings from the command line.
@@ -137,7 +141,8 @@ impl Figure {
             | Self::WanLossy
             | Self::Fleet
             | Self::Backup
-            | Self::Keys => Ok(Readings::new()),
+            | Self::Keys
+            | Self::Wide => Ok(Readings::new()),
         }
     }
 
@@ -163,7 +168,7 @@ impl Figure {
 
     /// Returns whether this benchmark ends in the table of ratios to the best peer.
     pub(crate) fn is_ranked(self) -> bool {
-        matches!(self, Self::Keys)
+        matches!(self, Self::Keys | Self::Wide)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

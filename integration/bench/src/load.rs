@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -25,6 +26,13 @@ const SAMPLES_MIN: usize = 3;
 pub(crate) trait LoadClient: Send + 'static {
     /// Does one operation, and fails unless its result is right. `iteration` counts the earlier ones of this client.
     fn call(&mut self, iteration: u64) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// Requests that all clients of a load take in turn, so that each is as rare as it can be. The next load goes on
+/// where the last has stopped.
+pub(crate) struct Rotation<T> {
+    items: Vec<T>,
+    taken: AtomicUsize,
 }
 
 /// The times of operations that run one after the other. The first is a warm-up, and does not count.
@@ -99,6 +107,30 @@ impl LoadStats {
     /// The 99th percentile in milliseconds.
     pub(crate) fn p99_ms(&self) -> f64 {
         self.latencies.value_at_quantile(0.99) as f64 / 1000.0
+    }
+}
+
+impl<T> Rotation<T> {
+    /// Starts at the first of `items`, which must not be empty.
+    pub(crate) fn new(items: Vec<T>) -> Self {
+        Self { items, taken: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn items(&self) -> &[T] {
+        &self.items
+    }
+
+    pub(crate) fn first(&self) -> &T {
+        &self.items[0]
+    }
+
+    pub(crate) fn take(&self) -> &T {
+        &self.items[self.taken.fetch_add(1, Ordering::Relaxed) % self.items.len()]
+    }
+
+    /// Returns whether each item has been taken.
+    pub(crate) fn has_wrapped(&self) -> bool {
+        self.taken.load(Ordering::Relaxed) >= self.items.len()
     }
 }
 

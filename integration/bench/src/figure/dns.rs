@@ -3,17 +3,21 @@
 //! Throughput is measured with a window of outstanding queries on each of several sockets. Latency is measured
 //! open-loop: queries are sent at a fixed rate whether or not answers arrive.
 
+mod stream;
+
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
 
+pub(super) use self::stream::DnsStream;
 use super::{LoadOptions, Readings};
 use crate::dataset::{INSTANCES_PER_SERVICE, service_of};
-use crate::load::LoadStats;
+use crate::load::{LoadStats, Rotation};
 use crate::process;
 use crate::record::Measure;
 use crate::server::Server;
@@ -29,50 +33,47 @@ const LOST_AFTER: Duration = Duration::from_millis(500);
 /// The same at full speed, where a slow server can take longer than that to work through the outstanding queries.
 const LOST_AT_FULL_SPEED_AFTER: Duration = Duration::from_secs(3);
 /// Advertised EDNS payload size; large enough for ten SRV records and their addresses.
-const EDNS_BYTES: u16 = 4096;
+pub(super) const EDNS_BYTES: u16 = 4096;
 /// Minimum fraction of correct answers. Kernel buffers may drop a few under full load.
 const RIGHT_MIN: f64 = 0.9999;
-/// The type number of SRV.
-const SRV: u8 = 33;
 
 const RATE: Measure = Measure::higher("DNS SRV with 10 answers", "queries/s");
 const PROCESSOR: Measure = Measure::lower("DNS SRV with 10 answers: CPU time", "µs/query");
 const LATENCY: Measure = Measure::lower("DNS SRV with 10 answers: p99 at fixed rate", "ms");
 
 pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
-    let questions = Arc::new(questions(instances));
+    let questions = Rotation::new(questions(instances));
     let address = server.dns();
     let pid = server.pid();
     let duration = options.duration;
     let rate = options.dns_rate;
     tokio::task::spawn_blocking(move || {
         let before = process::processor_time(pid)?;
-        let fast = query_at_full_speed(address, &questions, duration)?;
+        let fast = query_at_full_speed(address, &questions, INSTANCES_PER_SERVICE, duration)?;
         let used = process::processor_time(pid)? - before;
-        let paced = query_at_rate(address, &questions, duration, rate)?;
+        let paced = query_at_rate(address, questions.items(), duration, rate)?;
         let per_query = fast.micros_per_response(used);
         Ok(vec![(RATE, fast.per_second()), (PROCESSOR, per_query), (LATENCY, paced.p99_ms())])
     })
     .await?
 }
 
-/// Measures throughput with two threads, each with half of the sockets, so that the generator can use both cores.
+/// Measures throughput with two threads, each with half of the sockets, so that the generator can use both cores. Each
+/// answer must have this many `records`.
 pub(super) fn query_at_full_speed(
     address: SocketAddr,
-    questions: &Arc<Vec<Vec<u8>>>,
+    questions: &Rotation<impl AsRef<[u8]> + Sync>,
+    records: usize,
     duration: Duration,
 ) -> Result<LoadStats> {
-    let threads: Vec<_> = (0..2)
-        .map(|number| {
-            let questions = questions.clone();
-            thread::spawn(move || run_query_sockets(address, &questions, duration, number * questions.len() / 2))
-        })
-        .collect();
+    let halves = thread::scope(|scope| {
+        let threads = [(); 2].map(|()| scope.spawn(|| run_query_sockets(address, questions, records, duration)));
+        threads.map(|thread| thread.join())
+    });
 
     let mut total = LoadStats::new();
-    for thread in threads {
-        let half = thread.join().ok().context("a DNS thread panicked")??;
-        total.merge(&half)?;
+    for half in halves {
+        total.merge(&half.ok().context("a DNS thread panicked")??)?;
     }
 
     let right = 1.0 - total.wrong as f64 / total.responses.max(1) as f64;
@@ -81,16 +82,19 @@ pub(super) fn query_at_full_speed(
     Ok(total)
 }
 
-fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Duration, from: usize) -> Result<LoadStats> {
-    let mut sockets = (0..SOCKETS / 2).map(|_| QuerySocket::open(address)).collect::<Result<Vec<_>>>()?;
+fn run_query_sockets(
+    address: SocketAddr,
+    questions: &Rotation<impl AsRef<[u8]>>,
+    records: usize,
+    duration: Duration,
+) -> Result<LoadStats> {
+    let mut sockets = (0..SOCKETS / 2).map(|_| QuerySocket::open(address, records)).collect::<Result<Vec<_>>>()?;
     let mut stats = LoadStats::new();
-    let mut next = from;
     let started = Instant::now();
     while started.elapsed() < duration {
         for socket in &mut sockets {
             while socket.open < WINDOW {
-                socket.send(&questions[next % questions.len()])?;
-                next += 1;
+                socket.send(questions.take().as_ref())?;
             }
             // Drain only half a window before moving to the next socket, so that the server always has work.
             for _ in 0..WINDOW / 2 {
@@ -175,15 +179,17 @@ impl SendTimes {
 /// A socket and its outstanding queries.
 struct QuerySocket {
     socket: UdpSocket,
+    /// The number of records in a right answer.
+    records: usize,
     open: usize,
     next_id: u16,
 }
 
 impl QuerySocket {
-    fn open(address: SocketAddr) -> Result<Self> {
+    fn open(address: SocketAddr, records: usize) -> Result<Self> {
         let socket = connect(address)?;
         socket.set_read_timeout(Some(LOST_AT_FULL_SPEED_AFTER))?;
-        Ok(Self { socket, open: 0, next_id: 0 })
+        Ok(Self { socket, records, open: 0, next_id: 0 })
     }
 
     fn send(&mut self, question: &[u8]) -> Result<()> {
@@ -200,7 +206,7 @@ impl QuerySocket {
         for _ in 0..self.open {
             let started = Instant::now();
             let Ok(length) = self.socket.recv(&mut buffer) else { break };
-            stats.count(Duration::ZERO, is_right(&buffer[..length]));
+            stats.count(Duration::ZERO, has_records(&buffer[..length], self.records));
             stats.elapsed += started.elapsed();
         }
         Ok(())
@@ -212,7 +218,7 @@ impl QuerySocket {
         match self.socket.recv(&mut buffer) {
             Ok(length) => {
                 self.open = self.open.saturating_sub(1);
-                stats.count(Duration::ZERO, is_right(&buffer[..length]));
+                stats.count(Duration::ZERO, has_records(&buffer[..length], self.records));
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 stats.responses += self.open as u64;
@@ -232,12 +238,25 @@ fn connect(address: SocketAddr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Returns whether `message` has no error, is not truncated and holds ten records.
+/// Returns whether `message` is a complete answer for a service of the data set.
 pub(super) fn is_right(message: &[u8]) -> bool {
+    has_records(message, INSTANCES_PER_SERVICE)
+}
+
+/// Returns whether `message` has no error, is not truncated and holds this many records. For none, it must report that
+/// the name does not exist.
+pub(super) fn has_records(message: &[u8], records: usize) -> bool {
+    let status = if records == 0 { ResponseCode::NXDomain } else { ResponseCode::NoError };
     let truncated = message.get(2).is_none_or(|flags| flags & 0x02 != 0);
     let code = message.get(3).map(|flags| flags & 0x0f);
     let count = message.get(6..8).map(|count| usize::from(u16::from_be_bytes([count[0], count[1]])));
-    !truncated && code == Some(0) && count == Some(INSTANCES_PER_SERVICE)
+    !truncated && code == Some(status.low()) && count == Some(records)
+}
+
+/// Returns how the data of an SRV record with this port begins: with its priority, weight and port.
+pub(super) fn srv_start(port: u16) -> [u8; 6] {
+    let [high, low] = port.to_be_bytes();
+    [0, 1, 0, 1, high, low]
 }
 
 fn with_id(question: &[u8], id: u16) -> Vec<u8> {
@@ -251,14 +270,22 @@ fn questions(instances: usize) -> Vec<Vec<u8>> {
     (0..services).map(|service| question(&service_of(service * INSTANCES_PER_SERVICE), None)).collect()
 }
 
-/// Builds a query with a zero ID: one SRV question and an EDNS record that allows large answers.
+/// Builds the SRV query for a service.
 pub(crate) fn question(service: &str, datacenter: Option<&str>) -> Vec<u8> {
+    let labels: Vec<_> = [service, "service"].into_iter().chain(datacenter).chain(["consul"]).collect();
+    question_for(&labels.join("."), RecordType::SRV)
+}
+
+/// Builds a query with a zero ID: one question and an EDNS record that allows large answers.
+pub(super) fn question_for(name: &str, kind: RecordType) -> Vec<u8> {
     let mut message = vec![0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
-    for label in service.split('.').chain(["service"]).chain(datacenter).chain(["consul"]) {
+    for label in name.split('.') {
         message.push(label.len() as u8);
         message.extend_from_slice(label.as_bytes());
     }
-    message.extend_from_slice(&[0, 0, SRV, 0, 1]);
+    message.push(0);
+    message.extend_from_slice(&u16::from(kind).to_be_bytes());
+    message.extend_from_slice(&[0, 1]);
     message.extend_from_slice(&[0, 0, 41]);
     message.extend_from_slice(&EDNS_BYTES.to_be_bytes());
     message.extend_from_slice(&[0; 6]);

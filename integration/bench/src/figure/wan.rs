@@ -2,7 +2,6 @@
 //! link is down.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +10,7 @@ use tribune_integration::{Federation, FederationSettings, LinkCondition, Member}
 
 use super::{LoadOptions, Readings, dns};
 use crate::dataset::{self, INSTANCES_PER_SERVICE, registration, service_of};
-use crate::load::{self, LoadProfile, LoadStats};
+use crate::load::{self, LoadProfile, LoadStats, Rotation};
 use crate::record::Measure;
 use crate::server::Program;
 use crate::wire::{Connection, TOKEN, request, with_token};
@@ -159,10 +158,10 @@ pub(super) async fn run_queries(
 pub(super) async fn dns_rate(address: SocketAddr, datacenter: Option<&str>, duration: Duration) -> Result<f64> {
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let names = (0..services).map(|service| service_of(service * INSTANCES_PER_SERVICE));
-    let queries: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, datacenter)).collect());
+    let queries = Rotation::new(names.map(|name| dns::question(&name, datacenter)).collect());
     tokio::task::spawn_blocking(move || {
-        dns::query_at_full_speed(address, &queries, WARM_UP)?;
-        Ok(dns::query_at_full_speed(address, &queries, duration)?.per_second())
+        dns::query_at_full_speed(address, &queries, INSTANCES_PER_SERVICE, WARM_UP)?;
+        Ok(dns::query_at_full_speed(address, &queries, INSTANCES_PER_SERVICE, duration)?.per_second())
     })
     .await?
 }

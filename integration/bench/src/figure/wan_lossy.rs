@@ -143,9 +143,7 @@ impl DistantSites {
     }
 
     fn has_port(&self, agent: &TestNode) -> bool {
-        // An SRV record begins with its priority, weight and port.
-        let record = [1, 1, self.port].map(u16::to_be_bytes);
-        query(agent.dns(), CHANGING).is_ok_and(|answer| find(&answer, record.as_flattened()).is_some())
+        query(agent.dns(), CHANGING).is_ok_and(|answer| find(&answer, &dns::srv_start(self.port)).is_some())
     }
 
     fn unused_services(&mut self) -> Range<usize> {
