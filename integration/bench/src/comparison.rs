@@ -5,15 +5,19 @@
 
 use std::path::PathBuf;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use tokio::runtime::Handle;
 
-use crate::figure::{Figure, KEY_CASES, KeyStore, LimitServer, Measurement, WideRow, WideSite, WideSize};
+use crate::figure::{
+    DistantSites, Figure, KEY_CASES, KeyStore, LimitServer, Measurement, TRIP_CASES, TripCase, TripPause, WideRow,
+    WideSite, WideSize,
+};
 use crate::ranking::KNOT;
 use crate::record::Measure;
 use crate::server::Program;
-use crate::{Bench, resolve_peer};
+use crate::{Arguments, Bench, resolve_peer};
 
 /// Options for the benchmarks `keys`, `wide` and `wan-trips`.
 #[derive(Debug, clap::Args)]
@@ -31,6 +35,9 @@ pub(crate) struct ComparisonArguments {
     /// nginx binary that serves the same HTTP responses in wide
     #[arg(long)]
     nginx: Option<PathBuf>,
+    /// Seconds of the long pause in wan-trips
+    #[arg(long, default_value_t = 95)]
+    pause_seconds: u64,
     #[command(flatten)]
     size: WideSize,
 }
@@ -56,7 +63,7 @@ impl Bench {
         if !self.arguments.only.contains(&Figure::Keys) || cases.is_empty() {
             return;
         }
-        let mut stores = self.start_all("three servers", programs, KeyStore::start);
+        let mut stores = self.start_all("three servers", programs, |program, _| KeyStore::start(program));
         if let Some(path) = &self.arguments.comparison.etcd {
             match resolve_peer(path).and_then(|path| KeyStore::start_etcd(&path)) {
                 Ok(store) => stores.push(("etcd", store)),
@@ -82,7 +89,7 @@ impl Bench {
         if !self.arguments.only.contains(&Figure::Wide) || rows.is_empty() {
             return;
         }
-        let sites = self.start_all("two datacenters and their data", programs, |program| {
+        let sites = self.start_all("two datacenters and their data", programs, |program, _| {
             let site = WideSite::start(program, size)?;
             site.settle().map(|()| site)
         });
@@ -122,18 +129,59 @@ impl Bench {
         Ok(Some(Contender { label, round: Box::new(round) }))
     }
 
+    /// Measures the paths between two distant sites. Each product has its own line.
+    pub(crate) fn wan_trips(&mut self, programs: &[Program]) {
+        let cases: Vec<_> = TRIP_CASES.iter().filter(|case| self.arguments.comparison.selects(case.measure)).collect();
+        if !self.arguments.only.contains(&Figure::WanTrips) || cases.is_empty() {
+            return;
+        }
+        let mut products = self.start_all("two distant sites", programs, DistantSites::start);
+        for case in cases {
+            self.progress.set_status(case.measure.name.to_owned());
+            self.share_pauses(case, products.iter_mut().filter(|(_, sites)| sites.supports(case)).collect());
+        }
+    }
+
+    /// Measures one row. In each round, all products warm up, wait together, and are then timed in turn.
+    fn share_pauses(&mut self, case: &TripCase, mut products: Vec<&mut (&str, DistantSites)>) {
+        let (seconds, rounds) = match case.pause {
+            TripPause::None => (0, self.arguments.rounds),
+            TripPause::Seconds(seconds) => (seconds, self.arguments.rounds),
+            TripPause::Long => (self.arguments.comparison.pause_seconds, 1),
+        };
+        // Without a pause, the warm-up of one product must not become the pause of another.
+        let group = if seconds == 0 { 1 } else { products.len().max(1) };
+        for _ in 0..rounds {
+            let mut readings = Vec::new();
+            for together in products.chunks_mut(group) {
+                let warm_ups: Vec<_> = together.iter_mut().map(|(_, sites)| sites.warm_up(case)).collect();
+                thread::sleep(Duration::from_secs(seconds));
+                for ((_, sites), warm_up) in together.iter_mut().zip(warm_ups) {
+                    readings.push(warm_up.and_then(|()| sites.round(case)));
+                }
+            }
+            // Those that have succeeded go on, in reverse order.
+            for (product, reading) in std::mem::take(&mut products).into_iter().zip(readings) {
+                if self.note_row(case.measure, product.0, reading) {
+                    products.insert(0, product);
+                }
+            }
+        }
+    }
+
     /// Starts all products at once, because most of that time is spent waiting. Returns those that have started.
     fn start_all<'a, T: Send>(
         &mut self,
         description: &str,
         programs: &'a [Program],
-        start: impl Fn(&Program) -> Result<T> + Sync,
+        start: impl Fn(&Program, &Arguments) -> Result<T> + Sync,
     ) -> Vec<(&'a str, T)> {
         self.progress.set_status(format!("starting {description}"));
         let runtime = Handle::current();
+        let arguments = &self.arguments;
         let start = |program| {
             let _entered = runtime.enter();
-            start(program)
+            start(program, arguments)
         };
         let results: Vec<_> = thread::scope(|scope| {
             let threads: Vec<_> = programs.iter().map(|program| scope.spawn(move || start(program))).collect();

@@ -41,7 +41,7 @@ pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
 pub(crate) use wan_idle::{IdleArguments, once as wan_idle};
-pub(crate) use wan_lossy::DistantSites;
+pub(crate) use wan_lossy::{DistantSites, TRIP_CASES, TripCase, TripPause};
 pub(crate) use wan_read::LossyFederation;
 pub(crate) use watch::parked;
 pub(crate) use wide::{LimitServer, Measurement, WideRow, WideSite, WideSize};
@@ -96,6 +96,8 @@ pub(crate) enum Figure {
     Keys,
     /// Every feature through every interface, in a large catalog. See `--names`, `--knot` and `--nginx`.
     Wide,
+    /// The production shape at 100 ms without loss: the round trips and bytes of each path. Needs root.
+    WanTrips,
 }
 
 /// Duration and load settings from the command line.
@@ -142,7 +144,8 @@ impl Figure {
             | Self::Fleet
             | Self::Backup
             | Self::Keys
-            | Self::Wide => Ok(Readings::new()),
+            | Self::Wide
+            | Self::WanTrips => Ok(Readings::new()),
         }
     }
 
@@ -168,7 +171,7 @@ impl Figure {
 
     /// Returns whether this benchmark ends in the table of ratios to the best peer.
     pub(crate) fn is_ranked(self) -> bool {
-        matches!(self, Self::Keys | Self::Wide)
+        matches!(self, Self::Keys | Self::Wide | Self::WanTrips)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

@@ -205,7 +205,7 @@ impl Bench {
             let label = &program.label;
             self.progress.set_status(format!("{label}: starting two distant sites"));
             let mut sites = match DistantSites::start(program, &self.arguments) {
-                Ok(sites) => sites,
+                Ok(sites) => sites.with_loss(),
                 Err(error) => {
                     self.fail(&format!("wan-lossy of {label}"), &error);
                     continue;

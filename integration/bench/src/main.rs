@@ -61,8 +61,8 @@ struct Arguments {
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
     /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
-    /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers), backup,
-    /// keys (beside etcd) and wide (every interface)
+    /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers),
+    /// backup, keys (beside etcd), wide (every interface) and wan-trips (round trips between two sites)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -93,7 +93,7 @@ struct Arguments {
     /// Sizes of the keys at which the backup benchmark measures, in MB
     #[arg(long, value_delimiter = ',', default_value = "100,1000")]
     backup_megabytes: Vec<usize>,
-    /// TCP congestion control on the line of wan-lossy, such as cubic or bbr (default: that of the kernel)
+    /// TCP congestion control on the line of wan-lossy and wan-trips, such as cubic or bbr (default: the kernel's)
     #[arg(long)]
     congestion_control: Option<String>,
     /// Numbers of blocked watchers to wake; 1000 and 10000 are supported
@@ -239,6 +239,7 @@ impl Bench {
         tokio::task::block_in_place(|| self.backups(programs));
         tokio::task::block_in_place(|| self.keys(programs));
         tokio::task::block_in_place(|| self.wide(programs));
+        tokio::task::block_in_place(|| self.wan_trips(programs));
         self.progress.end();
     }
 

@@ -291,3 +291,18 @@ pub(super) fn question_for(name: &str, kind: RecordType) -> Vec<u8> {
     message.extend_from_slice(&[0; 6]);
     message
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_and_truncated_answers_are_never_right() {
+        let header = |flags: u8, code: u8, records: u8| [0, 0, 0x80 | flags, code, 0, 1, 0, records, 0, 0, 0, 0];
+        assert!(has_records(&header(0, 0, 3), 3) && has_records(&header(0, 3, 0), 0));
+        assert!(!has_records(&header(0, 0, 2), 3));
+        assert!(!has_records(&header(0x02, 0, 3), 3));
+        // Neither SERVFAIL nor an empty answer says that a name is missing.
+        assert!(!has_records(&header(0, 2, 0), 0) && !has_records(&header(0, 0, 0), 0));
+    }
+}

@@ -1,9 +1,10 @@
-//! What a client sees of another datacenter, over a line with delay and packet loss.
+//! What a client sees of another datacenter, over a line with delay, and with or without packet loss.
 //!
 //! Both datacenters have three servers and the security of the production shape. Requests go to a client agent, one at
 //! a time. Consul caches only on request, so DNS is also measured at a second agent that sets `dns_config.use_cache`.
 
 mod faults;
+mod round_trips;
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,6 +16,7 @@ use memchr::memmem::find;
 use serde_json::json;
 use tribune_integration::{DnsProbe, Federation, FederationSettings, Member, Request, TestNode, eventually};
 
+pub(crate) use self::round_trips::{TRIP_CASES, TripCase, TripPause};
 use super::delay_line::DelayLine;
 use super::production::setup::{self, LOCAL};
 use super::wan::DATACENTER;
@@ -57,10 +59,13 @@ pub(crate) struct DistantSites {
     next_service: usize,
     /// The port of [`CHANGING`].
     port: u16,
+    /// The last value that `round_trips` has written to its key.
+    key_value: u32,
+    is_consul: bool,
 }
 
 impl DistantSites {
-    /// Starts the datacenters, and registers enough remote services for all rounds. Blocks.
+    /// Starts the datacenters on a line without loss, and registers enough remote services for all rounds. Blocks.
     pub(crate) fn start(program: &Program, arguments: &Arguments) -> Result<Self> {
         let line = DelayLine::open(ROUND_TRIP / 2)?;
         if let Some(algorithm) = &arguments.congestion_control {
@@ -79,19 +84,25 @@ impl DistantSites {
         agent.configure(&json!({"dns_config": {"use_cache": true}}))?;
         agent.restart()?;
 
-        let mut sites = Self { federation, line, next_service: 0, port: 1024 };
+        let is_consul = program.under_test().is_consul();
+        let mut sites = Self { federation, line, next_service: 0, port: 1024, key_value: 0, is_consul };
         let leader = sites.remote_leader()?;
         // The cut line needs new names too.
         block_on(dataset::load(leader, 0, (arguments.rounds + 1) * REQUESTS * INSTANCES_PER_SERVICE))?;
         let instance =
             |number| request("PUT", "/v1/catalog/register", &registration_on(number, LARGE, number, 8080).to_string());
         block_on(dataset::send_all(leader, 0..LARGE_INSTANCES, instance))?;
-        sites.change(leader)?;
+        sites.change(leader, sites.agent().dns())?;
         eventually("the second agent resolves a remote name", START_LIMIT, || {
-            Ok(sites.has_port(sites.caching_agent()))
+            Ok(sites.has_port(sites.caching_agent().dns()))
         })?;
-        sites.line.lose(LOSS_PERCENT);
         Ok(sites)
+    }
+
+    /// Makes the line lose packets from now on.
+    pub(crate) fn with_loss(self) -> Self {
+        self.line.lose(LOSS_PERCENT);
+        self
     }
 
     /// Times each kind of request. Blocks.
@@ -125,25 +136,27 @@ impl DistantSites {
         readings.push((LARGE_READ_BYTES, (self.line.bytes() - bytes_before) as f64 / 1000.0 / LARGE_READS as f64));
 
         let leader = self.remote_leader()?;
-        readings
-            .extend(time_each("remote changes in a row, until DNS has each", 0..REQUESTS, |_| self.change(leader))?);
+        let dns = self.agent().dns();
+        readings.extend(time_each("remote changes in a row, until DNS has each", 0..REQUESTS, |_| {
+            self.change(leader, dns)
+        })?);
         Ok(readings)
     }
 
-    /// Changes the port of [`CHANGING`] at the remote leader, and waits until a local lookup returns it.
-    fn change(&mut self, leader: SocketAddr) -> Result<()> {
+    /// Changes the port of [`CHANGING`] at the remote leader, and waits until a lookup at `agent` returns it.
+    fn change(&mut self, leader: SocketAddr, agent: SocketAddr) -> Result<()> {
         self.port += 1;
         put(leader, "/v1/catalog/register", registration(CHANGING, 0, self.port))?;
         let started = Instant::now();
-        while !self.has_port(self.agent()) {
+        while !self.has_port(agent) {
             ensure!(started.elapsed() < START_LIMIT, "a remote change did not reach DNS");
             sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn has_port(&self, agent: &TestNode) -> bool {
-        query(agent.dns(), CHANGING).is_ok_and(|answer| find(&answer, &dns::srv_start(self.port)).is_some())
+    fn has_port(&self, agent: SocketAddr) -> bool {
+        query(agent, CHANGING).is_ok_and(|answer| find(&answer, &dns::srv_start(self.port)).is_some())
     }
 
     fn unused_services(&mut self) -> Range<usize> {

@@ -100,7 +100,7 @@ enum Place {
 /// How a row is measured. Changes are always written at the server.
 #[derive(Debug, Clone, Copy)]
 enum Method {
-    /// The rate of many clients, which go through this many names in turn, after each has been requested once.
+    /// The rate of many clients, which go through this many names in turn, after a first pass that fills caches.
     Rate(usize),
     /// The median time of one client, likewise but without that first pass.
     OneClient(usize),
@@ -159,8 +159,7 @@ impl WideRow {
                 });
             }
         }
-        // The rates leave the caches full, and the deletion leaves no tree.
-        rows.sort_by_key(|row| (matches!(row.method, Method::HeldWrites), matches!(row.method, Method::Rate(_))));
+        rows.sort_by_key(|row| row.method.position());
         rows
     }
 
@@ -176,6 +175,16 @@ impl Method {
             Self::Rate(names) => Self::Rate(names.min(size.names())),
             Self::OneClient(names) => Self::OneClient(names.min(size.names())),
             Self::JustChanged(_) | Self::FirstChange(_) | Self::Pushed(_) | Self::HeldWrites => self,
+        }
+    }
+
+    /// Returns the place in the order of measurement. A rate leaves its names in the caches, where they cause work
+    /// during later rows, and the deletion leaves no tree.
+    fn position(self) -> usize {
+        match self {
+            Self::OneClient(_) | Self::JustChanged(_) | Self::FirstChange(_) | Self::Pushed(_) => 0,
+            Self::Rate(names) => names,
+            Self::HeldWrites => usize::MAX,
         }
     }
 

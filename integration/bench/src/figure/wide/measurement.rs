@@ -33,6 +33,8 @@ pub(crate) struct Measurement<'a> {
     pub(super) endpoint: Endpoint,
     pub(super) interface: Interface,
     method: Method,
+    /// Whether the answers can be cached, so that a rate needs a first pass over the names.
+    is_cacheable: bool,
     pub(super) queries: Arc<Rotation<Query>>,
 }
 
@@ -55,7 +57,9 @@ impl<'a> Measurement<'a> {
         let endpoint = site.endpoint(row.place).clone();
         let queries = (0..row.method.names()).map(|number| Query::new(probe, number, site, &endpoint));
         let queries = Arc::new(Rotation::new(queries.collect::<Result<_>>()?));
-        Ok(Some(Self { site, endpoint, interface: probe.interface, method: row.method, queries }))
+        // Consul caches only on request.
+        let is_cacheable = !site.is_consul || probe.request.contains("?cached");
+        Ok(Some(Self { site, endpoint, interface: probe.interface, method: row.method, is_cacheable, queries }))
     }
 
     /// Measures one round. Blocks.
@@ -63,7 +67,7 @@ impl<'a> Measurement<'a> {
         let sampled = duration.mul_f64(SAMPLED_SHARE);
         match self.method {
             Method::Rate(_) => {
-                while !self.queries.has_wrapped() {
+                while self.is_cacheable && !self.queries.has_wrapped() {
                     self.rate(WARM_UP.min(duration))?;
                 }
                 self.rate(duration)
