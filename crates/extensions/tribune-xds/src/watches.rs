@@ -17,7 +17,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::EndpointSet;
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::lookup::Resolver;
-use tribune_core::{AuthorizeError, Backoff, LogThrottle};
+use tribune_core::{AuthorizeError, Backoff, LogThrottle, UpdatePacer};
 use tribune_net::{ClientConnection, FairShare, MemoryReservation};
 
 use crate::resources;
@@ -25,8 +25,10 @@ use crate::server::{XdsHost, out_of_memory, share_full};
 
 /// The charge for a watch to the memory budget of the client that starts it.
 const WATCH_BYTES: usize = 16 << 10;
-/// Minimum time between two updates of a name.
+/// Time between two updates of a name under sustained changes.
 const UPDATE_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of updates of a name that follow each other without that pause. Each is sent whole to every stream.
+const UPDATE_BURST_MAX: u32 = 32;
 /// Average delay before a failed lookup is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For an unknown token, the delay doubles up to this value.
@@ -148,8 +150,15 @@ impl EndpointWatches {
         // The delay after the last result, if that was an error. The next result is then read without waiting.
         let mut retry_pause = Some(Duration::ZERO);
         let mut has_failed = false;
+        let mut pacer = UpdatePacer::new(UPDATE_PAUSE, UPDATE_BURST_MAX);
         while request == self.host.endpoint_request(name) {
-            sleep(retry_pause.map_or(UPDATE_PAUSE, |it| it.mul_f32(rand::random_range(0.5..1.5)))).await;
+            let pause = match retry_pause {
+                Some(pause) => Some(pause.mul_f32(rand::random_range(0.5..1.5))),
+                None => pacer.pause_after_update(Instant::now()),
+            };
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
             let permit = if retry_pause.is_some() { reads.acquire().await.ok() } else { None };
             let Some(result) = results.next().await else { return };
             drop(permit);

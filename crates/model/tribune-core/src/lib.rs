@@ -82,6 +82,7 @@ pub mod endpoints;
 pub mod locality;
 
 mod catalog;
+mod update_pacer;
 mod watch;
 
 pub mod cache_rule;
@@ -130,6 +131,7 @@ pub use txn::{
     CatalogItem, CatalogOp, KvRead, NodeReference, TXN_RESULTS_BYTES_MAX, Transaction, TxnError, TxnOp, TxnRefusal,
     TxnResult,
 };
+pub use update_pacer::UpdatePacer;
 pub use wan_address::WanAddressUse;
 pub use watch::{UNKNOWN_INDEX_WAIT_MAX, Watch, WatchOutcome, WatchedTopics, reauthorize_after};
 pub use write_priority::WritePriority;
