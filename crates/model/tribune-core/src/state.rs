@@ -10,6 +10,7 @@ mod autopilot;
 mod catalog;
 mod change_journal;
 mod change_recorder;
+mod changed_names;
 mod checksum;
 mod command_permissions;
 mod comparison;
@@ -63,6 +64,7 @@ pub use acl::{
     RuleRemedy, TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
+pub use changed_names::{CatalogPosition, ChangedNames};
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
 pub use provisional::{

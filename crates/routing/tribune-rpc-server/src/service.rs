@@ -1,6 +1,7 @@
 //! Serves node RPCs on a server: authorizes the caller and dispatches the call.
 
 mod call_kind;
+mod changed_names;
 mod client_report;
 mod lookup;
 mod provisional;

@@ -7,12 +7,14 @@ mod client;
 mod messages;
 mod table;
 
+mod changed_names;
 mod client_report;
 mod lookup;
 mod provisional;
 
 use std::time::Duration;
 
+pub use changed_names::{ChangedNamesRequest, ChangedNamesResponse};
 pub use client::{EndpointTimeouts, call_endpoint, call_server, responded_at, send_call, wait_ms};
 pub(crate) use client::{body_with_wait, fetch_reply};
 pub use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};

@@ -2,34 +2,38 @@
 //!
 //! It is for DNS, and has [only what that reads](tribune_core::state::SliceChanges::retain_routing_data).
 //!
-//! An entry is fetched once for all callers (single-flight), then refreshed by one blocking call while in use, which
-//! returns only what has changed. While the remote side is unreachable, the last good version is served up to a
-//! maximum age. The cache follows [the rule for every cache](tribune_core::cache_rule): an entry that is refreshed is
-//! current, and one that is not is evicted before it becomes too old.
+//! An entry is fetched once for all callers (single-flight), then refreshed while in use, with only what has changed.
+//! The first entries each have a blocking call, and the others share one that names what has changed. An entry that
+//! gets neither costs one plain call per use. While the remote side is unreachable, the last good version is served up
+//! to a maximum age. The cache follows [the rule for every cache](tribune_core::cache_rule): an entry that is refreshed
+//! is current, and one that is not is evicted before it becomes too old.
 
+mod call_pacing;
 mod entry;
+mod eviction;
+mod name_watch;
 mod node_fallback;
+mod node_holders;
+mod refresher;
 mod table;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use http::StatusCode;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::{debug, field};
 use tribune_core::cache_rule::UNVERIFIED_MAX;
 use tribune_core::federation::FederatedRecords;
-use tribune_core::{Backoff, CallError, DatacenterName, FoundRecords};
+use tribune_core::{CallError, DatacenterName, FoundRecords};
 
 pub use self::entry::SliceKey;
-use self::entry::{CachedContent, FetchTiming, SliceSubject};
+use self::entry::{CachedContent, FetchTiming};
 pub(crate) use self::entry::{CatalogSlice, request_slice, state_from_records};
-use self::table::{NextRefresh, SliceMiss, SliceTable};
-use crate::followed_lookup::Fetched;
-use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, UPDATE_INTERVAL_MIN};
+use self::refresher::{FetchFailure, SliceRefresher, classify};
+use self::table::{SliceMiss, SliceTable};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
@@ -49,8 +53,14 @@ pub struct CatalogCacheConfig {
     pub stale_max: Duration,
     /// Time after which an unused slice is evicted (default 10 minutes).
     pub idle_max: Duration,
-    /// Maximum number of cached slices (default 1024).
+    /// Maximum number of cached slices (default 32,768).
     pub entries_max: usize,
+    /// Maximum number of those that have no records, because clients can invent any number of names (default 4096).
+    pub empty_entries_max: usize,
+    /// Maximum number of entries that have a blocking call of their own (default 1024).
+    pub followers_max: usize,
+    /// Number of such calls from which further services and nodes of one token share one call (default 256).
+    pub watch_threshold: usize,
     /// Maximum total encoded size of the slices, in bytes (default 64 MiB).
     pub bytes_max: usize,
     /// How long a caller waits for an uncached slice (default 3 seconds).
@@ -62,7 +72,10 @@ impl Default for CatalogCacheConfig {
         Self {
             stale_max: Duration::from_secs(600),
             idle_max: UNVERIFIED_MAX,
-            entries_max: 1024,
+            entries_max: 32_768,
+            empty_entries_max: 4096,
+            followers_max: 1024,
+            watch_threshold: 256,
             bytes_max: 64 << 20,
             fetch_timeout: Duration::from_secs(3),
         }
@@ -74,31 +87,19 @@ impl Default for CatalogCacheConfig {
 pub struct CatalogCache(Arc<CatalogCacheInner>);
 
 struct CatalogCacheInner {
-    transport: Arc<dyn DatacenterTransport>,
-    table: Arc<Mutex<SliceTable>>,
+    refresher: Arc<SliceRefresher>,
     single_flight: SingleFlight<SliceKey, Result<FederatedRecords, CallError>>,
-    followers: Mutex<JoinSet<()>>,
     fetches: Mutex<JoinSet<()>>,
     fetch_timeout: Duration,
-}
-
-/// A failed fetch, with the error for its callers.
-enum FetchFailure {
-    /// The cached content may still be served as stale.
-    Transient(CallError),
-    /// The cached content must no longer be served.
-    Invalidating(CallError),
 }
 
 impl CatalogCache {
     /// Creates an empty cache that fetches through `transport`.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: CatalogCacheConfig) -> Self {
         Self(Arc::new(CatalogCacheInner {
-            transport,
             fetch_timeout: config.fetch_timeout,
-            table: Arc::new(Mutex::new(SliceTable::new(config))),
+            refresher: SliceRefresher::new(transport, SliceTable::new(config)),
             single_flight: SingleFlight::new(),
-            followers: Mutex::default(),
             fetches: Mutex::default(),
         }))
     }
@@ -110,11 +111,11 @@ impl CatalogCache {
 
     /// Sets the staleness that readers accept. Entries are confirmed twice in that time, and are stale otherwise.
     pub fn set_max_stale(&self, max_stale: Option<Duration>) {
-        self.0.table.lock().set_max_stale(max_stale);
+        self.0.table().set_max_stale(max_stale);
     }
 
     pub(crate) fn transport(&self) -> &dyn DatacenterTransport {
-        &*self.0.transport
+        self.0.refresher.transport()
     }
 
     /// Returns a cached slice without blocking, or `None` if it is missing or too old.
@@ -129,17 +130,17 @@ impl CatalogCache {
 
     /// Returns how far a cached slice may be behind the leader's state: zero while a current server refreshes it.
     pub(crate) fn staleness(&self, key: &SliceKey) -> Duration {
-        self.0.table.lock().staleness(key, Instant::now())
+        self.0.table().staleness(key, Instant::now())
     }
 
     /// Returns whether a slice is cached and not stale.
     pub(crate) fn is_current(&self, key: &SliceKey) -> bool {
-        let Ok(records) = self.0.table.lock().peek(key, Instant::now()) else { return false };
+        let Ok(records) = self.0.table().peek(key, Instant::now()) else { return false };
         matches!(records.parts.last(), Some(FoundRecords { age: None, .. }))
     }
 
     pub(crate) fn peek_records(&self, key: &SliceKey) -> Result<FederatedRecords, SliceMiss> {
-        let records = self.0.table.lock().peek(key, Instant::now())?;
+        let records = self.0.table().peek(key, Instant::now())?;
         self.log_served(key, &records, "cache");
         Ok(records)
     }
@@ -171,7 +172,7 @@ impl CatalogCache {
 
     fn stale_reason(&self, key: &SliceKey, records: &FederatedRecords) -> Option<String> {
         oldest_age(records)?;
-        Some(self.0.table.lock().stale_reason(key, Instant::now()))
+        Some(self.0.table().stale_reason(key, Instant::now()))
     }
 
     /// Fetches an entry once for all concurrent callers.
@@ -181,7 +182,7 @@ impl CatalogCache {
         let wanted = key.clone();
         let call = move || async move {
             match inner.upgrade() {
-                Some(inner) => inner.fetch_and_follow(wanted).await,
+                Some(inner) => inner.fetch_and_store(wanted).await,
                 None => Err(CallError::NotSent("the cache was dropped".to_owned())),
             }
         };
@@ -195,7 +196,7 @@ impl CatalogCache {
 
     /// Returns the number of cached slices and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
-        self.0.table.lock().size()
+        self.0.table().size()
     }
 }
 
@@ -210,29 +211,22 @@ impl CatalogCacheInner {
         }
     }
 
-    /// Fetches an entry and starts refreshing it. If no server responds, a paused entry is served as stale.
-    async fn fetch_and_follow(&self, key: SliceKey) -> Result<FederatedRecords, CallError> {
-        let paused = self.table.lock().paused(&key);
+    /// Fetches an entry and has it refreshed. If no server responds, a paused entry is served as stale.
+    async fn fetch_and_store(&self, key: SliceKey) -> Result<FederatedRecords, CallError> {
+        let paused = self.table().start_fetch(&key);
         // An empty result is no fallback, because stale data does not prove that a name is absent.
         let has_fallback = paused.as_ref().is_some_and(CachedContent::has_nodes);
-        let fetch = Box::pin(key.fetch(&*self.transport, paused, FetchTiming::Immediate));
+        let fetch = Box::pin(key.fetch(self.refresher.transport(), paused, FetchTiming::Immediate));
         let fetched = if has_fallback {
             timeout(RESUME_TIMEOUT, fetch).await.unwrap_or(Err(ForwardError::TimedOut))
         } else {
             fetch.await
         };
 
-        let mut followers = self.followers.lock();
-        while followers.try_join_next().is_some() {}
-        let mut spawn_follower =
-            |timing| followers.spawn(follow(self.transport.clone(), self.table.clone(), key.clone(), timing));
-        // The follower exits if it finds no entry, so hold the lock until the entry is inserted.
-        let mut table = self.table.lock();
-        match classify(&key, fetched) {
+        self.refresher.edit(|table| match classify(&key, fetched) {
             Ok(content) => {
                 let records = content.records();
-                let follower = spawn_follower(FetchTiming::OnChange(table.refresh_wait()));
-                table.insert(key.clone(), content, follower, Instant::now());
+                table.insert(key, content, Instant::now());
                 Ok(records)
             }
             Err(FetchFailure::Invalidating(error)) => {
@@ -240,10 +234,20 @@ impl CatalogCacheInner {
                 Err(error)
             }
             Err(FetchFailure::Transient(error)) => {
-                table.resume_as_lost(&key, &error, || spawn_follower(FetchTiming::Immediate));
+                table.resume_as_lost(&key, &error, Instant::now());
                 table.peek(&key, Instant::now()).map_err(|_| error)
             }
-        }
+        })
+    }
+
+    fn table(&self) -> MutexGuard<'_, SliceTable> {
+        self.refresher.table()
+    }
+}
+
+impl Drop for CatalogCacheInner {
+    fn drop(&mut self) {
+        self.refresher.stop();
     }
 }
 
@@ -255,79 +259,4 @@ fn oldest_age(records: &FederatedRecords) -> Option<Duration> {
 fn unreachable_names(records: &FederatedRecords) -> Option<String> {
     let names: Vec<&str> = records.unreachable.iter().map(DatacenterName::as_str).collect();
     if names.is_empty() { None } else { Some(names.join(",")) }
-}
-
-/// Decides what the result of a fetch means for the cached content, and which error the callers get.
-///
-/// Only an unknown datacenter or sameness group is a rejection. After any other failure the records may exist.
-fn classify(key: &SliceKey, fetched: Fetched<CachedContent>) -> Result<CachedContent, FetchFailure> {
-    let failure = match fetched {
-        Ok(Ok(content)) => return Ok(content),
-
-        // The server responded with an error.
-        Ok(Err(error @ CallError::Refused(_))) if key.is_remote_name() => FetchFailure::Invalidating(error),
-        Ok(Err(error @ CallError::NotSent(_))) => FetchFailure::Transient(unavailable(&error)),
-        Ok(Err(error)) => match key.subject {
-            // The server no longer has the instances that are cached, and may not know whether there are others.
-            SliceSubject::Lookup(_) => FetchFailure::Invalidating(unavailable(&error)),
-            SliceSubject::Topic(_) => FetchFailure::Transient(unavailable(&error)),
-        },
-
-        // The call itself failed.
-        Err(error @ ForwardError::UnknownDatacenter) => {
-            FetchFailure::Invalidating(CallError::Refused(error.to_string()))
-        }
-        Err(error) if error.is_refusal() => FetchFailure::Invalidating(unavailable(&error)),
-        // The entry has become too large to refresh.
-        Err(error @ ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _)) => {
-            FetchFailure::Invalidating(unavailable(&error))
-        }
-        Err(error) => FetchFailure::Transient(unavailable(&error)),
-    };
-    Err(failure)
-}
-
-fn unavailable(error: &impl ToString) -> CallError {
-    CallError::NotSent(error.to_string())
-}
-
-/// Refreshes one entry until it becomes idle.
-async fn follow(
-    transport: Arc<dyn DatacenterTransport>,
-    table: Arc<Mutex<SliceTable>>,
-    key: SliceKey,
-    mut timing: FetchTiming,
-) {
-    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-    loop {
-        let next = table.lock().next_refresh(&key, Instant::now());
-        let known = match next {
-            NextRefresh::Fetch(known) => *known,
-            NextRefresh::Pause(time) => {
-                sleep(time).await;
-                continue;
-            }
-            NextRefresh::Stop => return,
-        };
-        let fetched = key.fetch(&*transport, Some(known), timing).await;
-        match classify(&key, fetched) {
-            Ok(content) => {
-                backoff.reset();
-                timing = FetchTiming::OnChange(table.lock().refresh_wait());
-                table.lock().update(&key, content, Instant::now());
-                sleep(UPDATE_INTERVAL_MIN).await;
-            }
-            Err(FetchFailure::Invalidating(error)) => {
-                debug!(subject = %key, error = error.reason(), "dropping cached records that are no longer valid");
-                table.lock().remove(&key);
-                return;
-            }
-            Err(FetchFailure::Transient(error)) => {
-                // After a failure, do not block, so that recovery is detected immediately.
-                timing = FetchTiming::Immediate;
-                table.lock().mark_lost(&key, &error);
-                sleep(backoff.next_delay()).await;
-            }
-        }
-    }
 }

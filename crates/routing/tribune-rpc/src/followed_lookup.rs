@@ -27,7 +27,7 @@ pub(crate) type Fetched<T> = Result<Result<T, CallError>, ForwardError>;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FollowedLookup {
     pub(crate) update: LookupUpdate,
-    version: Option<LookupVersion>,
+    pub(crate) version: Option<LookupVersion>,
     /// The position of the records, and when a server last had them.
     position: Option<(DataPosition, Instant)>,
     /// When the parts had their ages.

@@ -24,8 +24,8 @@ const FORWARDED_BYTES: usize = 80 * MIB;
 const PLANS: usize = 16_384;
 /// Per round. Two rounds fill both generations of two workers' `DnsAnswerCache`.
 const SERVER_QUESTIONS: usize = 35_000;
-/// More than `CatalogCache` holds.
-const CLIENT_QUESTIONS: usize = 1_500;
+/// More names that do not exist than `CatalogCache` holds.
+const CLIENT_QUESTIONS: usize = 5_000;
 
 /// Registers `large`, whose responses fill caches quickly.
 pub(super) fn register_large_service(site: &SoakSite) {

@@ -113,6 +113,7 @@ async fn an_unused_remote_name_is_not_followed_but_survives_an_outage() {
     assert_eq!(lookup_calls(&world), calls);
     assert!(agent.cached(&lookup, &Authority::Anonymous).is_none(), "it may have changed");
     assert_eq!(counts(&resolve().await, "web"), [2]);
+    assert_eq!(lookup_calls(&world), calls + 2, "one fetch from a local server, and the call that follows the name");
 
     sleep(15 * SECOND).await;
     world.link("agents", Link::Cut);

@@ -13,6 +13,7 @@ mod gateway;
 mod hold;
 mod leader_loss;
 mod lookups;
+mod many_names;
 mod mirror;
 mod mirror_acls;
 mod newer_servers;

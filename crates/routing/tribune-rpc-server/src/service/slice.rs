@@ -24,6 +24,9 @@ impl RpcService {
         request: SliceRequest,
         caller: Authority,
     ) -> Result<Response<RemoteBody>, ForwardError> {
+        if let Some(known) = request.changed_since {
+            return Box::pin(self.handle_changed_names(known, Duration::from_millis(request.wait_ms), caller)).await;
+        }
         if !request.topic.is_of_catalog() {
             let text = "a slice contains only nodes, services and checks: use the HTTP API";
             return Err(ForwardError::refused(StatusCode::BAD_REQUEST, text));
@@ -41,6 +44,7 @@ impl RpcService {
                 changes: SliceChanges::whole(records),
                 provisional: read.state.provisional_origin(),
                 staleness_secs: self.staleness_secs(),
+                position: None,
             }));
         }
 
@@ -63,13 +67,7 @@ impl RpcService {
         let catalog = &*self.discovery;
         let authorizer = &*self.authorizer;
         let consistency = if request.fresh { ReadConsistency::Default } else { ReadConsistency::Stale };
-        let state = if request.fresh {
-            catalog.read(&request.topic, consistency, &caller).await?
-        } else {
-            catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?
-        };
-        // The state may have a revocation that was applied after the caller was authorized.
-        let authority = if caller.predates(&state) { authorizer.renew(&caller).await? } else { caller };
+        let WatchOutcome { state, authority } = self.read_now(&request.topic, consistency, caller).await?;
         let topics = &slice_topics(request, state.view(&authority));
         if request.index == Index(0) || topics.visible_index(state.view(&authority)) > request.index {
             return Ok(WatchOutcome { state, authority });
@@ -78,6 +76,23 @@ impl RpcService {
         drop(state);
         let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
+    }
+
+    /// Returns a state without waiting for a change, and the caller's rights as of that state.
+    pub(super) async fn read_now(
+        &self,
+        topic: &Topic,
+        consistency: ReadConsistency,
+        caller: Authority,
+    ) -> Result<WatchOutcome, AuthorizeError> {
+        let state = if consistency == ReadConsistency::Stale {
+            self.discovery.cached(topic, &caller).ok_or_else(leaderless_error)?
+        } else {
+            self.discovery.read(topic, consistency, &caller).await?
+        };
+        // The state may have a revocation that was applied after the caller was authorized.
+        let authority = if caller.predates(&state) { self.authorizer.renew(&caller).await? } else { caller };
+        Ok(WatchOutcome { state, authority })
     }
 
     pub(super) fn staleness_secs(&self) -> u64 {
@@ -109,6 +124,7 @@ impl RpcService {
                 changes,
                 provisional: state.provisional_origin(),
                 staleness_secs,
+                position: request.is_for_dns.then(|| view.catalog_position(&own)),
             }
         };
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
-use tribune_core::state::{ProvisionalOrigin, SliceChanges, SliceCursor};
+use tribune_core::state::{CatalogPosition, ProvisionalOrigin, SliceChanges, SliceCursor};
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, Index, MaybeKnown, Timestamp, TokenAuthority,
     TokenSource, Topic,
@@ -81,6 +81,9 @@ pub struct SliceRequest {
     /// Whether the caller needs [only what DNS reads](SliceChanges::retain_routing_data). An older server sends all.
     #[serde(default)]
     pub is_for_dns: bool,
+    /// Set in a [`ChangedNamesRequest`](super::ChangedNamesRequest), which has no topic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed_since: Option<CatalogPosition>,
 }
 
 impl SliceRequest {
@@ -95,6 +98,7 @@ impl SliceRequest {
             address: None,
             with_failover_group: true,
             is_for_dns: false,
+            changed_since: None,
         }
     }
 
@@ -125,6 +129,9 @@ pub struct SliceResponse {
     pub provisional: Option<ProvisionalOrigin>,
     /// The staleness of the server, in whole seconds rounded up.
     pub staleness_secs: u64,
+    /// For DNS, the position from which a watch of all names keeps the slice current.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<CatalogPosition>,
 }
 
 /// A token's resolved permissions.

@@ -168,7 +168,7 @@ node_calls! {
 
     /// Returns immediately, and reports whether the server has a leader.
     Ping: "/rpc/ping", NODES_AND_DATACENTERS, Read, KIB, relayed, internal;
-    /// Reads or watches the records of a topic.
+    /// Reads or watches the records of a topic, or watches the names of all.
     Slice: "/rpc/slice", NODES, Wait, 64 * KIB;
     /// Reads or watches the result of a lookup. The cursors of the largest federation fit.
     Lookup: "/rpc/lookup", NODES_AND_DATACENTERS, Wait, MIB, relayed;

@@ -10,10 +10,11 @@ use tribune_core::cache_rule::DataPosition;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
 use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::state::{SliceError, SnapshotRecord};
+use tribune_core::state::{CatalogPosition, SliceError, SnapshotRecord};
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
-use crate::calls::{self, SliceRequest, SliceResponse};
+use super::name_watch::may_be_id_prefix;
+use crate::calls::{self, LookupVersion, SliceRequest, SliceResponse};
 use crate::followed_lookup::{Fetched, FollowedLookup};
 use crate::followed_slice::{FOLLOWED_BYTES_MAX, FollowedSlice};
 use crate::forward::fetcher::DatacenterTransport;
@@ -39,7 +40,7 @@ pub(super) enum SliceSubject {
 
 /// One version of an entry.
 #[derive(Debug, Clone)]
-pub(super) enum CachedContent {
+pub(crate) enum CachedContent {
     Slice(CatalogSlice),
     Lookup(FollowedLookup),
 }
@@ -52,6 +53,8 @@ pub(crate) struct CatalogSlice {
     pub(crate) records: FoundRecords,
     /// The replica that the next changes apply to.
     followed: FollowedSlice,
+    /// The version of the catalog that the records are from. `None` if that is unknown, as with a server of version 0.1.
+    position: Option<CatalogPosition>,
     /// The staleness of the server when it responded.
     staleness: Duration,
     received_at: Instant,
@@ -59,10 +62,20 @@ pub(crate) struct CatalogSlice {
 
 /// When a server responds to a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FetchTiming {
+pub(crate) enum FetchTiming {
+    /// At once. The cached version was not followed, so it is verified.
     Immediate,
+    /// At once, because a watch that has followed the cached version has reported a change.
+    Reported,
     /// When it has a newer version than the caller, or after this wait.
     OnChange(Duration),
+}
+
+impl FetchTiming {
+    /// Returns how long the server may hold the call.
+    pub(super) fn wait(self) -> Duration {
+        if let Self::OnChange(wait) = self { wait } else { Duration::ZERO }
+    }
 }
 
 impl SliceKey {
@@ -116,6 +129,18 @@ impl SliceKey {
         }
     }
 
+    /// Returns the topic and the position of `content`, if a watch of all names reports every change to it.
+    pub(super) fn watchable_position(&self, content: &CachedContent) -> Option<(&Topic, CatalogPosition)> {
+        let (SliceSubject::Topic(topic), CachedContent::Slice(slice)) = (&self.subject, content) else { return None };
+        let is_reported = match topic {
+            Topic::Service(_) => true,
+            // Otherwise the name may refer to a node by its ID, which changes with nodes of any name.
+            Topic::Node(name) => self.has_node_in(&slice.records) || !may_be_id_prefix(name),
+            _ => false,
+        };
+        if is_reported { Some((topic, slice.position?)) } else { None }
+    }
+
     /// Fetches the version that follows `known`. The server sends only the difference.
     pub(super) async fn fetch(
         &self,
@@ -129,11 +154,7 @@ impl SliceKey {
                     Some(CachedContent::Lookup(known)) => known,
                     _ => FollowedLookup::default(),
                 };
-                let wait = match timing {
-                    FetchTiming::Immediate => Duration::ZERO,
-                    FetchTiming::OnChange(wait) if self.is_remote_name() => wait.min(REMOTE_FOLLOW_MAX),
-                    FetchTiming::OnChange(wait) => wait,
-                };
+                let wait = if self.is_remote_name() { timing.wait().min(REMOTE_FOLLOW_MAX) } else { timing.wait() };
                 let next = base.next(transport, &self.datacenter, lookup, &self.authority, wait).await?;
                 Ok(next.map(CachedContent::Lookup))
             }
@@ -145,6 +166,7 @@ impl SliceKey {
                         request = request.blocking(known.index.max(Index(1)), wait);
                         known.followed.clone()
                     }
+                    (Some(CachedContent::Slice(known)), FetchTiming::Reported) => known.followed.clone(),
                     // The servers may have been replaced while the slice was not followed.
                     (Some(CachedContent::Slice(known)), FetchTiming::Immediate) => known.followed.clone().unverified(),
                     _ => FollowedSlice::default(),
@@ -155,7 +177,8 @@ impl SliceKey {
                         if next.lags(&known, topic, sent) && !transport.has_changed_side_since(known.received_at) =>
                     {
                         debug!(subject = %self, "keeping the cached records because the server has older ones");
-                        Ok(CatalogSlice { staleness: next.staleness, ..known })
+                        // No watch can tell whether that server lags or has lost data, so the entry must keep asking.
+                        Ok(CatalogSlice { staleness: next.staleness, position: None, ..known })
                     }
                     (next, _) => next,
                 };
@@ -213,6 +236,14 @@ impl CachedContent {
         }
     }
 
+    /// Returns what a blocking call waits to differ.
+    pub(super) fn version(&self) -> Option<LookupVersion> {
+        match self {
+            Self::Slice(slice) => Some(LookupVersion { index: slice.index, ..LookupVersion::default() }),
+            Self::Lookup(lookup) => lookup.version,
+        }
+    }
+
     /// Returns how far the server was behind its leader.
     pub(super) fn staleness(&self) -> Duration {
         if let Self::Slice(slice) = self { slice.staleness } else { Duration::ZERO }
@@ -223,6 +254,16 @@ impl CachedContent {
             Self::Slice(slice) => std::slice::from_ref(&slice.records),
             Self::Lookup(lookup) => &lookup.update.records.parts,
         }
+    }
+
+    /// Returns the sorted names of the nodes in all parts.
+    pub(super) fn node_names(&self) -> Vec<FoldedName> {
+        let mut names = Vec::new();
+        for part in self.parts() {
+            names.extend(part.state.view(&Authority::Unrestricted).nodes().map(|node| node.name().folded()));
+        }
+        names.sort_unstable();
+        names
     }
 
     pub(super) fn has_nodes(&self) -> bool {
@@ -247,7 +288,7 @@ pub(crate) async fn request_slice(
             Ok(response) => response,
             Err(error) => return Ok(Err(error.into())),
         };
-        let SliceResponse { index, changes, provisional, staleness_secs } = response;
+        let SliceResponse { index, changes, provisional, staleness_secs, position } = response;
         let followed = match base.apply(&request.topic, changes) {
             Ok(followed) if followed.is_complete() && followed.bytes() <= FOLLOWED_BYTES_MAX => followed,
             // Without a cursor, the server sends the whole slice or rejects it as too large.
@@ -262,12 +303,14 @@ pub(crate) async fn request_slice(
             Err(error) => return Ok(Err(CallError::Unknown(format!("another node sent an invalid slice: {error}")))),
         };
 
-        let mut state = State::clone(followed.state());
-        state.set_provisional_origin(provisional);
-        let found = FoundRecords::new(datacenter.clone(), Arc::new(state), authority.clone());
+        let mut state = Arc::clone(followed.state());
+        if provisional.is_some() {
+            Arc::make_mut(&mut state).set_provisional_origin(provisional);
+        }
+        let found = FoundRecords::new(datacenter.clone(), state, authority.clone());
         let records = FoundRecords { version: Some(rand::random()), ..found };
         let staleness = Duration::from_secs(staleness_secs);
-        return Ok(Ok(CatalogSlice { index, records, followed, staleness, received_at: Instant::now() }));
+        return Ok(Ok(CatalogSlice { index, records, followed, position, staleness, received_at: Instant::now() }));
     }
 }
 
@@ -292,6 +335,7 @@ pub(super) mod tests {
             index: Index(1),
             records,
             followed,
+            position: None,
             staleness: Duration::ZERO,
             received_at: Instant::now(),
         })

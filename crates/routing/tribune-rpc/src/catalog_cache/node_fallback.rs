@@ -23,7 +23,7 @@ impl CatalogCache {
         if self.is_current(key) {
             return None;
         }
-        let newest = self.0.table.lock().newest_with_node(key, Instant::now())?;
+        let newest = self.0.table().newest_with_node(key, Instant::now())?;
         if newest == *key { None } else { Some(newest) }
     }
 

@@ -1,16 +1,24 @@
 //! The entries of the catalog cache: their age, their use and their eviction. Time is an argument.
+//!
+//! `refresh` decides how each entry is kept current. The table only asks for tasks, which its owner starts.
 
-use std::cmp::Reverse;
-use std::collections::HashMap;
+mod refresh;
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::AbortHandle;
+use foldhash::HashMap;
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tribune_core::CallError;
 use tribune_core::federation::FederatedRecords;
 
+pub(super) use self::refresh::{CacheTask, RefreshGroupKey, RefreshJob, WatchEnd};
+use self::refresh::{NameUse, RefreshGroup, RefreshMode};
 use super::CatalogCacheConfig;
-use super::entry::{CachedContent, REMOTE_FOLLOW_MAX, SliceKey};
+use super::entry::{CachedContent, SliceKey};
+use super::eviction::{EvictionPlace, SliceEvictionOrder};
+use super::node_holders::NodeHolders;
 use crate::forward::cache_refresher::QUERY_WAIT;
 
 /// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
@@ -20,14 +28,28 @@ const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
 /// constant calls.
 const MAX_STALE_MIN: Duration = Duration::from_secs(5);
 
+/// Time for which an entry is served while it waits for its refresh. A reader then fetches it out of turn.
+const DUE_SERVED_MAX: Duration = Duration::from_secs(1);
+
 /// Maximum length of a remembered error. Another node chooses the text, and it is not counted as part of the entry.
 const FAILURE_CHARS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct SliceTable {
     config: CatalogCacheConfig,
-    entries: HashMap<SliceKey, SliceTableEntry>,
-    bytes: usize,
+    entries: HashMap<Arc<SliceKey>, Box<SliceTableEntry>>,
+    eviction: SliceEvictionOrder,
+    nodes: NodeHolders,
+    groups: HashMap<RefreshGroupKey, RefreshGroup>,
+    /// The number of entries that have a call of their own.
+    followers: usize,
+    /// When a server has last rejected the watch of all names.
+    watch_rejected_at: Option<Instant>,
+    /// The last ID or ticket that an entry has got.
+    last_number: u64,
+    new_tasks: NewCacheTasks,
+    /// Ends the task that removes idle entries.
+    sweeper: Option<DropGuard>,
     /// The staleness that the readers accept.
     max_stale: Duration,
     /// The age up to which an entry is served without confirmation.
@@ -36,27 +58,33 @@ pub(super) struct SliceTable {
 
 #[derive(Debug)]
 struct SliceTableEntry {
+    id: u64,
     content: CachedContent,
-    confirmed_at: Instant,
-    /// The limit at that time, from which the pending refresh has its wait. A reload may have lowered it since.
-    max_stale: Duration,
-    /// The error of the last refresh, if it failed.
-    failure: Option<String>,
-    /// Whether it is no longer refreshed, and so is not served before a server has been asked.
-    is_paused: bool,
+    /// While the entry is [watched](RefreshMode::Watched), that of the watch applies instead.
+    confirmation: SliceConfirmation,
+    /// Whether the content was read with rights that the token no longer has. It is then never served.
+    is_withdrawn: bool,
     last_use: Instant,
-    /// The refresh task. It is aborted, along with its blocking query, when the entry is removed.
-    follower: AbortHandle,
+    place: EvictionPlace,
+    mode: RefreshMode,
+    /// Changes with the mode, so that a refresh that began in an earlier one is discarded.
+    ticket: u64,
 }
 
-/// What the refresh task of an entry does next.
-pub(super) enum NextRefresh {
-    /// Fetches the changes to this version.
-    Fetch(Box<CachedContent>),
-    /// Waits for this time. The entry is kept as the base for its next use, and for an outage.
-    Pause(Duration),
-    Stop,
+/// The last response that showed an entry to be current, and the failure of any later call.
+#[derive(Debug, Clone)]
+struct SliceConfirmation {
+    at: Instant,
+    /// How far the server was behind its leader.
+    staleness: Duration,
+    /// The limit at that time, from which the pending call has its wait. A reload may have lowered it since.
+    max_stale: Duration,
+    failure: Option<Arc<str>>,
 }
+
+/// The tasks that have yet to be started, each with the token that ends it.
+#[derive(Debug, Default)]
+struct NewCacheTasks(Vec<(CacheTask, CancellationToken)>);
 
 /// The reason why the table cannot serve a key.
 #[derive(Debug, thiserror::Error)]
@@ -65,20 +93,54 @@ pub(crate) enum SliceMiss {
     Absent,
     #[error("the cached ones are no longer refreshed")]
     Paused,
+    #[error("the cached ones are still waiting for their refresh")]
+    Overdue,
+    #[error("the permissions of the token have changed")]
+    Withdrawn,
     #[error("the cached ones have not been confirmed for {0:?}")]
     Unconfirmed(Duration),
 }
 
-impl SliceTableEntry {
-    /// Returns whether the entry may have missed a change.
-    fn is_unconfirmed(&self, now: Instant) -> bool {
-        self.failure.is_some() || now.saturating_duration_since(self.confirmed_at) > self.max_stale.min(UNCONFIRMED_MAX)
+impl NewCacheTasks {
+    /// Asks for a task, which ends when the guard is dropped.
+    fn start(&mut self, task: CacheTask) -> DropGuard {
+        let cancel = CancellationToken::new();
+        self.0.push((task, cancel.clone()));
+        cancel.drop_guard()
+    }
+}
+
+impl SliceConfirmation {
+    fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.at)
+    }
+
+    /// Returns whether a change may have been missed.
+    fn has_lapsed(&self, now: Instant) -> bool {
+        self.failure.is_some() || self.age(now) > self.max_stale.min(UNCONFIRMED_MAX)
+    }
+
+    fn note_failure(&mut self, error: &CallError) {
+        self.failure = Some(error.reason().chars().take(FAILURE_CHARS_MAX).collect::<String>().into());
     }
 }
 
 impl SliceTable {
     pub(super) fn new(config: CatalogCacheConfig) -> Self {
-        Self { served_max: config.stale_max, config, entries: HashMap::new(), bytes: 0, max_stale: Duration::MAX }
+        Self {
+            served_max: config.stale_max,
+            config,
+            entries: HashMap::default(),
+            eviction: SliceEvictionOrder::default(),
+            nodes: NodeHolders::default(),
+            groups: HashMap::default(),
+            followers: 0,
+            watch_rejected_at: None,
+            last_number: 0,
+            new_tasks: NewCacheTasks::default(),
+            sweeper: None,
+            max_stale: Duration::MAX,
+        }
     }
 
     pub(super) fn set_max_stale(&mut self, max_stale: Option<Duration>) {
@@ -94,134 +156,189 @@ impl SliceTable {
 
     /// Returns the number of entries and their size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
-        (self.entries.len(), self.bytes)
+        (self.entries.len(), self.eviction.bytes())
+    }
+
+    /// Returns the tasks that the last changes have asked for.
+    pub(super) fn take_new_tasks(&mut self) -> Vec<(CacheTask, CancellationToken)> {
+        std::mem::take(&mut self.new_tasks.0)
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn confirmed(&self, staleness: Duration, now: Instant) -> SliceConfirmation {
+        SliceConfirmation { at: now, staleness, max_stale: self.max_stale, failure: None }
     }
 
     pub(super) fn remove(&mut self, key: &SliceKey) {
+        self.pause(key);
         if let Some(gone) = self.entries.remove(key) {
-            gone.follower.abort();
-            self.bytes -= gone.content.bytes();
+            self.eviction.remove(key, gone.place);
+            self.nodes.remove(gone.id);
         }
     }
 
-    /// Evicts least recently used entries until the limits hold. Per-client entries go first, because a client chooses
-    /// its address and must not be able to evict those that others need during an outage. Names that do not exist go
-    /// next, for the same reason. Among the rest, the datacenter that uses most of the exceeded limit loses one.
-    fn make_room(&mut self) {
-        while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
-            let counts_bytes = self.bytes > self.config.bytes_max;
-            let mut usage: HashMap<&str, usize> = HashMap::new();
-            for (key, entry) in &self.entries {
-                *usage.entry(key.owner()).or_default() += if counts_bytes { entry.content.bytes() } else { 1 };
-            }
-            let oldest = self.entries.iter().min_by_key(|(key, entry)| {
-                (key.is_shared(), entry.content.has_nodes(), Reverse(usage.get(key.owner()).copied()), entry.last_use)
-            });
-            let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { break };
-            self.remove(&oldest);
+    /// Stores what a reader has fetched, and has it refreshed from then on.
+    pub(super) fn insert(&mut self, key: SliceKey, content: CachedContent, now: Instant) {
+        if let Some(key) = self.entries.get_key_value(&key).map(|(stored, _)| stored.clone()) {
+            self.pause(&key);
+            self.replace_content(&key, content, now);
+            self.choose_mode(&key, NameUse::Repeated, now);
+            return;
         }
-    }
 
-    pub(super) fn insert(&mut self, key: SliceKey, content: CachedContent, follower: AbortHandle, now: Instant) {
-        self.remove(&key);
-        self.bytes += content.bytes();
+        let key = Arc::new(key);
+        let id = self.next_number();
+        let place = EvictionPlace::new(&key, id, &content, now);
         let entry = SliceTableEntry {
+            id,
+            confirmation: self.confirmed(content.staleness(), now),
             content,
-            confirmed_at: now,
-            max_stale: self.max_stale,
-            failure: None,
-            is_paused: false,
+            is_withdrawn: false,
             last_use: now,
-            follower,
+            place,
+            mode: RefreshMode::Paused,
+            ticket: id,
         };
-        self.entries.insert(key, entry);
+        self.entries.insert(key.clone(), Box::new(entry));
+        self.eviction.add(&key, place);
+        self.nodes.note_change(id, &key);
         self.make_room();
+        self.choose_mode(&key, NameUse::First, now);
+        if self.sweeper.is_none() {
+            self.sweeper = Some(self.new_tasks.start(CacheTask::Sweep));
+        }
     }
 
-    pub(super) fn update(&mut self, key: &SliceKey, content: CachedContent, now: Instant) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
-        entry.confirmed_at = now;
-        entry.max_stale = self.max_stale;
-        entry.failure = None;
-        self.bytes = self.bytes - entry.content.bytes() + content.bytes();
-        entry.content = content;
-        self.make_room();
+    /// Stores the result of a refresh.
+    pub(super) fn update(&mut self, job: &RefreshJob, content: CachedContent, now: Instant) {
+        if self.entry_of(job).is_some() {
+            self.replace_content(&job.key, content, now);
+            self.choose_mode(&job.key, NameUse::Repeated, now);
+        }
     }
 
     /// Serves an entry as stale, because its refresh has failed.
-    pub(super) fn mark_lost(&mut self, key: &SliceKey, error: &CallError) {
-        if let Some(entry) = self.entries.get_mut(key) {
-            entry.failure = Some(remembered(error));
+    pub(super) fn mark_lost(&mut self, job: &RefreshJob, error: &CallError) {
+        if let Some(entry) = self.entry_of(job) {
+            entry.confirmation.note_failure(error);
         }
+    }
+
+    /// Removes an entry whose refresh was refused.
+    pub(super) fn invalidate(&mut self, job: &RefreshJob) {
+        if self.entry_of(job).is_some() {
+            self.remove(&job.key);
+        }
+    }
+
+    /// Returns the entry that a job refreshes, unless it is refreshed in another way by now.
+    fn entry_of(&mut self, job: &RefreshJob) -> Option<&mut SliceTableEntry> {
+        let entry = self.entries.get_mut(&*job.key)?;
+        if entry.ticket == job.ticket { Some(entry) } else { None }
+    }
+
+    fn replace_content(&mut self, key: &Arc<SliceKey>, content: CachedContent, now: Instant) {
+        let confirmation = self.confirmed(content.staleness(), now);
+        let Some(entry) = self.entries.get_mut(&**key) else { return };
+        entry.content = content;
+        entry.confirmation = confirmation;
+        entry.is_withdrawn = false;
+        self.nodes.note_change(entry.id, key);
+        self.requeue(key);
+        self.make_room();
+    }
+
+    /// Moves an entry to the place that its content and its last use give it.
+    fn requeue(&mut self, key: &Arc<SliceKey>) {
+        let Some(entry) = self.entries.get_mut(&**key) else { return };
+        self.eviction.remove(key, entry.place);
+        entry.place = EvictionPlace::new(key, entry.id, &entry.content, entry.last_use);
+        self.eviction.add(key, entry.place);
+    }
+
+    /// Evicts entries until the limits hold.
+    fn make_room(&mut self) {
+        while let Some(key) = self.eviction.next_victim(&self.config)
+            && let Some(entry) = self.entries.get(&*key)
+        {
+            if entry.last_use > entry.place.used_at {
+                self.requeue(&key);
+            } else {
+                self.remove(&key);
+            }
+        }
+    }
+
+    /// Removes the idle entries, and the tasks that nothing needs any more.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        for key in self.keys_where(|key, entry| self.is_idle(key, entry, now)) {
+            self.remove(&key);
+        }
+        self.sweep_groups(now);
+        if self.entries.is_empty() {
+            self.sweeper = None;
+        }
+    }
+
+    /// Visits every entry, so no lookup may cause it.
+    fn keys_where(&self, is_wanted: impl Fn(&SliceKey, &SliceTableEntry) -> bool) -> Vec<Arc<SliceKey>> {
+        self.entries.iter().filter(|(key, entry)| is_wanted(key, entry)).map(|(key, _)| key.clone()).collect()
+    }
+
+    fn is_idle(&self, key: &SliceKey, entry: &SliceTableEntry, now: Instant) -> bool {
+        if now.saturating_duration_since(entry.last_use) < self.config.idle_max {
+            return false;
+        }
+        // During an outage, an entry that is dropped cannot be fetched again.
+        let confirmation = self.confirmation_of(key, entry);
+        let is_retried = confirmation.failure.is_some() && !matches!(entry.mode, RefreshMode::Paused);
+        !is_retried || confirmation.age(now) >= self.served_max
     }
 
     /// Returns the most recently confirmed of the caller's entries that have the node of `key`. The node's own entry
     /// counts even without it, so that an older one does not bring back a node that was removed.
-    pub(super) fn newest_with_node(&self, key: &SliceKey, now: Instant) -> Option<SliceKey> {
+    pub(super) fn newest_with_node(&mut self, key: &SliceKey, now: Instant) -> Option<SliceKey> {
+        let node = key.node()?;
+        let entries = &self.entries;
+        self.nodes.catch_up(|key| entries.get(key).map(|entry| entry.content.node_names()).unwrap_or_default());
+
         let mut candidates = Vec::new();
-        for (other, entry) in &self.entries {
+        for other in std::iter::once(key).chain(self.nodes.holders_of(node)) {
+            let Some(entry) = self.entries.get(other) else { continue };
             // A result that is sorted for one client has a placeholder node with that client's address.
-            if other.authority != key.authority || !other.is_shared() {
+            if other.authority != key.authority || !other.is_shared() || entry.is_withdrawn {
                 continue;
             }
             if let Some(part) = entry.content.parts().iter().find(|part| other == key || key.has_node_in(part)) {
-                let age = now.saturating_duration_since(entry.confirmed_at);
+                let age = self.confirmation_of(other, entry).age(now);
                 candidates.push((age.saturating_add(part.age.unwrap_or_default()), other));
             }
         }
         candidates.into_iter().min_by_key(|(age, _)| *age).map(|(_, newest)| newest.clone())
     }
 
-    /// Returns the content of a paused entry.
-    pub(super) fn paused(&self, key: &SliceKey) -> Option<CachedContent> {
-        let entry = self.entries.get(key)?;
-        if entry.is_paused { Some(entry.content.clone()) } else { None }
-    }
-
-    /// Serves a paused entry as stale until the task that `follow` starts has refreshed it.
-    pub(super) fn resume_as_lost(&mut self, key: &SliceKey, error: &CallError, follow: impl FnOnce() -> AbortHandle) {
-        if let Some(entry) = self.entries.get_mut(key)
-            && entry.is_paused
-        {
-            // The old task sleeps until the entry expires.
-            entry.follower.abort();
-            entry.follower = follow();
-            entry.is_paused = false;
-            entry.failure = Some(remembered(error));
-        }
-    }
-
-    /// Decides whether an entry is still refreshed, and removes it if it is idle.
-    pub(super) fn next_refresh(&mut self, key: &SliceKey, now: Instant) -> NextRefresh {
-        let Some(entry) = self.entries.get_mut(key) else { return NextRefresh::Stop };
-        let idle = now.saturating_duration_since(entry.last_use);
-        // During an outage, an entry that is dropped cannot be fetched again.
-        let is_irreplaceable = entry.failure.is_some()
-            && !entry.is_paused
-            && now.saturating_duration_since(entry.confirmed_at) < self.served_max;
-        if idle >= self.config.idle_max && !is_irreplaceable {
-            self.remove(key);
-            return NextRefresh::Stop;
-        }
-        // An entry that is lost causes no traffic on the WAN, and each use of a paused one would wait for a server.
-        if key.is_remote_name() && idle >= REMOTE_FOLLOW_MAX && entry.failure.is_none() {
-            entry.is_paused = true;
-        }
-        if entry.is_paused {
-            return NextRefresh::Pause(self.config.idle_max - idle);
-        }
-        NextRefresh::Fetch(Box::new(entry.content.clone()))
-    }
-
     /// Marks an entry as used and returns its records, unless they are too old to be served.
     pub(super) fn peek(&mut self, key: &SliceKey, now: Instant) -> Result<FederatedRecords, SliceMiss> {
-        let entry = self.entries.get_mut(key).ok_or(SliceMiss::Absent)?;
-        entry.last_use = now;
-        if entry.is_paused {
-            return Err(SliceMiss::Paused);
+        self.entries.get_mut(key).ok_or(SliceMiss::Absent)?.last_use = now;
+        let entry = self.entries.get(key).ok_or(SliceMiss::Absent)?;
+        if entry.is_withdrawn {
+            return Err(SliceMiss::Withdrawn);
         }
-        let age = now.saturating_duration_since(entry.confirmed_at);
-        let is_unconfirmed = entry.is_unconfirmed(now);
+        let confirmation = self.confirmation_of(key, entry);
+        match entry.mode {
+            RefreshMode::Paused => return Err(SliceMiss::Paused),
+            RefreshMode::Due { since } if confirmation.failure.is_none() && now > since + DUE_SERVED_MAX => {
+                return Err(SliceMiss::Overdue);
+            }
+            RefreshMode::Followed { .. } | RefreshMode::Watched | RefreshMode::Due { .. } => {}
+        }
+
+        let age = confirmation.age(now);
+        let is_unconfirmed = confirmation.has_lapsed(now);
         let mut records = entry.content.records();
         // A result without parts has no age, so it would be taken for a current denial.
         if is_unconfirmed && (age >= self.served_max || records.parts.is_empty()) {
@@ -240,106 +357,22 @@ impl SliceTable {
     /// Returns how far an entry may be behind the leader's state: zero while a current server refreshes it.
     pub(super) fn staleness(&self, key: &SliceKey, now: Instant) -> Duration {
         let Some(entry) = self.entries.get(key) else { return Duration::MAX };
-        let age = now.saturating_duration_since(entry.confirmed_at);
-        let behind = entry.content.staleness();
-        if behind.is_zero() && !entry.is_unconfirmed(now) {
+        let confirmation = self.confirmation_of(key, entry);
+        if confirmation.staleness.is_zero() && !confirmation.has_lapsed(now) {
             return Duration::ZERO;
         }
-        behind.saturating_add(age)
+        confirmation.staleness.saturating_add(confirmation.age(now))
     }
 
     /// Explains why the records of an entry have an age.
     pub(super) fn stale_reason(&self, key: &SliceKey, now: Instant) -> String {
-        match self.entries.get(key) {
-            Some(SliceTableEntry { failure: Some(error), .. }) => {
-                format!("the last refresh failed: {error}")
-            }
-            Some(entry) if entry.is_unconfirmed(now) => "the last refresh has not returned".to_owned(),
+        match self.entries.get(key).map(|entry| self.confirmation_of(key, entry)) {
+            Some(SliceConfirmation { failure: Some(error), .. }) => format!("the last refresh failed: {error}"),
+            Some(confirmation) if confirmation.has_lapsed(now) => "the last refresh has not returned".to_owned(),
             _ => "the server could not confirm them with their datacenter".to_owned(),
         }
     }
 }
 
-fn remembered(error: &CallError) -> String {
-    error.reason().chars().take(FAILURE_CHARS_MAX).collect()
-}
-
 #[cfg(test)]
-mod tests {
-    use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
-    use tribune_core::prepared_query::QueryOrigin;
-    use tribune_core::{Authority, DatacenterName, FoldedName, Topic};
-
-    use super::*;
-    use crate::catalog_cache::entry::tests::empty_slice;
-
-    fn insert(table: &mut SliceTable, key: SliceKey, now: &mut Instant) {
-        *now += Duration::from_millis(1);
-        let content = empty_slice(&key.datacenter);
-        table.insert(key, content, tokio::spawn(async {}).abort_handle(), *now);
-    }
-
-    #[tokio::test]
-    async fn slices_of_single_clients_do_not_evict_shared_ones() {
-        let mut table = SliceTable::new(CatalogCacheConfig { entries_max: 3, ..CatalogCacheConfig::default() });
-        let datacenter = DatacenterName::new("dc1").unwrap();
-        let shared = SliceKey::of_topic(&datacenter, &Topic::Nodes, &Authority::Anonymous);
-        let of_client = |last: u8| {
-            let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };
-            let lookup = Lookup::new(LookupSubject::Query(FoldedName::new("near"), origin), LookupScope::Default);
-            SliceKey::of_lookup(datacenter.clone(), lookup, &Authority::Anonymous)
-        };
-
-        let mut now = Instant::now();
-        for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
-            insert(&mut table, key, &mut now);
-        }
-        assert!(table.peek(&shared, now).is_ok());
-        assert!(table.peek(&of_client(9), now).is_ok() && table.peek(&of_client(0), now).is_err());
-    }
-
-    #[tokio::test]
-    async fn a_stale_entry_reports_the_error_of_its_last_refresh() {
-        let mut table = SliceTable::new(CatalogCacheConfig::default());
-        let key = SliceKey::of_topic(&DatacenterName::new("dc1").unwrap(), &Topic::Nodes, &Authority::Anonymous);
-        let mut now = Instant::now();
-        insert(&mut table, key.clone(), &mut now);
-
-        table.mark_lost(&key, &CallError::NotSent("no servers".to_owned()));
-        assert!(table.peek(&key, now).unwrap().parts[0].age.is_some());
-        assert_eq!(table.stale_reason(&key, now), "the last refresh failed: no servers");
-
-        table.update(&key, empty_slice(&key.datacenter), now);
-        assert_eq!(table.peek(&key, now).unwrap().parts[0].age, None);
-    }
-
-    #[tokio::test]
-    async fn a_lost_entry_is_served_for_as_long_as_its_readers_accept_even_if_it_is_idle() {
-        let hour = Duration::from_secs(3600);
-        let mut table = SliceTable::new(CatalogCacheConfig::default());
-        table.set_max_stale(Some(48 * hour));
-        let key = SliceKey::of_topic(&DatacenterName::new("dc1").unwrap(), &Topic::Nodes, &Authority::Anonymous);
-        let mut start = Instant::now();
-        insert(&mut table, key.clone(), &mut start);
-        table.mark_lost(&key, &CallError::NotSent("no servers".to_owned()));
-
-        assert!(matches!(table.next_refresh(&key, start + 47 * hour), NextRefresh::Fetch(_)));
-        assert!(table.peek(&key, start + 47 * hour).is_ok());
-        assert!(table.peek(&key, start + 48 * hour).is_err());
-        assert!(matches!(table.next_refresh(&key, start + 49 * hour), NextRefresh::Stop));
-    }
-
-    #[tokio::test]
-    async fn a_large_datacenter_evicts_its_own_slices() {
-        let bytes_max = 3 * empty_slice(&DatacenterName::new("dc2").unwrap()).bytes();
-        let mut table = SliceTable::new(CatalogCacheConfig { bytes_max, ..CatalogCacheConfig::default() });
-        let mut now = Instant::now();
-        for (datacenter, service) in [("dc2", "a"), ("edge", "a"), ("edge", "b"), ("edge", "c")] {
-            let datacenter = DatacenterName::new(datacenter).unwrap();
-            let key = SliceKey::of_topic(&datacenter, &Topic::Service(FoldedName::new(service)), &Authority::Anonymous);
-            insert(&mut table, key, &mut now);
-        }
-        assert_eq!(table.size(), (3, bytes_max));
-        assert!(table.entries.keys().any(|key| key.datacenter.as_str() == "dc2"));
-    }
-}
+mod tests;
