@@ -6,7 +6,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tribune_core::nacos_flags::{HAS_ATTRIBUTES, KEY_ROOT, own_flags};
-use tribune_core::{Index, InvalidKvKey, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvValue, SessionId, Versioned};
+use tribune_core::{
+    Index, InvalidKvKey, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvValue, SessionId, Versioned, key_folder,
+};
 
 use crate::decode::or_default;
 use crate::error::ApiError;
@@ -21,6 +23,12 @@ const UNUSED_SESSION_ID: &str = "00000000-0000-0000-0000-000000000000";
 
 /// Error text for a request that lacks a required key.
 pub const MISSING_KEY: &str = "Missing key name";
+
+/// With `?recurse`, asks for a [`KvChangesBody`]. The value is the cursor of the last one, or empty.
+pub const CHANGES_PARAMETER: &str = "changes";
+
+/// Makes a blocking read of a locked key wait in line until the key is free. The value is the session that wants it.
+pub const CONTENDER_PARAMETER: &str = "contender";
 
 /// Follows the key of a Nacos configuration in the key of its attributes. No data ID contains a slash.
 pub const NACOS_ATTRIBUTES_SUFFIX: &str = "/attributes";
@@ -59,6 +67,21 @@ impl Serialize for KvEntryJson<'_> {
         out.serialize_field("ModifyIndex", &modified.0)?;
         out.end()
     }
+}
+
+/// What has changed under a prefix since a cursor. `E` is the form of an entry. Consul ignores [`CHANGES_PARAMETER`],
+/// and responds with the list of all entries instead.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct KvChangesBody<E> {
+    /// The opaque position after these changes.
+    pub cursor: String,
+    /// Whether `entries` are all entries, and replace those that the client has.
+    pub complete: bool,
+    /// The current entries of the keys that were written, in the order of the keys.
+    pub entries: Vec<E>,
+    /// The keys that were deleted, including any that the client has never received.
+    pub deleted: Vec<String>,
 }
 
 /// An entry as clients decode it. The field order matches Consul's Go client.
@@ -128,9 +151,7 @@ pub fn list_key_names<'a>(
 ) -> impl Iterator<Item = &'a str> {
     let mut last: Option<&str> = None;
     names.filter_map(move |name| {
-        let rest = name.get(prefix.len()..).unwrap_or_default();
-        let at = if separator.is_empty() { None } else { rest.find(separator) };
-        let cut = at.map_or(name, |at| &name[..prefix.len() + at + separator.len()]);
+        let cut = key_folder(name, prefix, separator).unwrap_or(name);
         (last.replace(cut) != Some(cut)).then_some(cut)
     })
 }

@@ -70,6 +70,16 @@ impl fmt::Display for KvKey {
     }
 }
 
+/// Returns the folder in which a listing of `prefix` shows `key`: the key up to and including the first `separator`
+/// after the prefix. Returns `None` if there is none, or if the separator is empty.
+pub fn key_folder<'a>(key: &'a str, prefix: &str, separator: &str) -> Option<&'a str> {
+    if separator.is_empty() {
+        return None;
+    }
+    let at = key.get(prefix.len()..)?.find(separator)?;
+    Some(&key[..prefix.len() + at + separator.len()])
+}
+
 /// A value: opaque bytes, shared by all clones.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -110,7 +110,9 @@ pub use ids::{
     CheckId, DatacenterName, FoldedName, Index, InstanceId, InvalidName, NAME_BYTES_MAX, NodeName, ServiceName,
 };
 pub use invitation_text::{INVITATION_PREFIX, contains_invitation, hide_invitations};
-pub use kv::{InvalidKvKey, KV_KEY_BYTES_MAX, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvRefusal, KvValue};
+pub use kv::{
+    InvalidKvKey, KV_KEY_BYTES_MAX, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvRefusal, KvValue, key_folder,
+};
 pub use log_throttle::LogThrottle;
 pub use maybe_known::{MaybeKnown, skip_unknown_variants};
 pub use model::{

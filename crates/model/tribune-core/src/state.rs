@@ -67,6 +67,7 @@ pub use catalog::LIVENESS_CHECK;
 pub use changed_names::{CatalogPosition, ChangedNames};
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
+pub use kv::ChangedKey;
 pub use provisional::{
     InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus,
 };

@@ -125,6 +125,23 @@ impl Rights {
             || self.rules[resource as usize].below(prefix).any(|level| level.includes(Access::Read))
     }
 
+    /// Returns the shortest prefix of `key` with which no key rule starts, so that one rule decides for all keys under
+    /// it. Returns `None` if a rule starts with the whole key.
+    pub(crate) fn uniform_key_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
+        let rules = &self.rules[Resource::Key as usize];
+        let mut shared = 0;
+        for table in [&rules.exact, &rules.prefixes] {
+            // In sorted order, a neighbor has the longest beginning in common with the key.
+            let before = table.range::<str, _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
+            let after = table.range::<str, _>((Bound::Included(key), Bound::Unbounded)).next();
+            for (name, _) in before.into_iter().chain(after) {
+                shared = shared.max(common_beginning(key, name).len());
+            }
+        }
+        let differing = key[shared..].chars().next()?;
+        Some(&key[..shared + differing.len_utf8()])
+    }
+
     /// Whether the names that start with `prefix` and have no rule of their own may be read.
     fn reads_prefix(&self, resource: Resource, prefix: &str) -> bool {
         match self.rules[resource as usize].longest_prefix(prefix) {

@@ -31,6 +31,8 @@ pub(super) struct StateChange<'a> {
     pub(super) touched: BTreeSet<Topic>,
     /// Keys that did not exist before.
     pub(super) new_keys: Vec<KvKey>,
+    /// The keys of each tree that was removed as a whole, in ascending order. They need not be in `touched`.
+    pub(super) removed_trees: Vec<Vec<KvKey>>,
     /// Sessions that have ended and whose session checks have yet to fail.
     pub(super) ended_sessions: Vec<Arc<Versioned<Session>>>,
     pub(super) recorder: ChangeRecorder,
@@ -44,6 +46,7 @@ impl<'a> StateChange<'a> {
             reader: &Authority::Unrestricted,
             touched: BTreeSet::new(),
             new_keys: Vec::new(),
+            removed_trees: Vec::new(),
             ended_sessions: Vec::new(),
             recorder,
         }
@@ -52,6 +55,7 @@ impl<'a> StateChange<'a> {
     /// Updates the index of every touched topic and returns the topics and the change events.
     pub(super) fn finish(mut self) -> (Vec<Topic>, Vec<Change>) {
         self.end_invalidated_sessions();
+        let mut topics = self.take_topics_of_removed_trees();
         self.forget_transient_keys();
         let Self { state, index, mut touched, recorder, .. } = self;
         if touched.iter().any(Topic::is_of_catalog) {
@@ -60,7 +64,8 @@ impl<'a> StateChange<'a> {
         for topic in &touched {
             state.set_topic_index(topic, index);
         }
-        (touched.into_iter().collect(), recorder.into_changes())
+        topics.extend(touched);
+        (topics, recorder.into_changes())
     }
 
     pub(super) fn register(&mut self, registration: &Registration) -> Result<(), CommandRefusal> {

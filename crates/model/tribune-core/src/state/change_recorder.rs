@@ -1,5 +1,6 @@
 //! Records change events while a command is applied, when both the old and the new record are available.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::acl::AclObject;
@@ -189,10 +190,10 @@ impl ChangeRecorder {
         self.record(|| Change::Config { object: "drain".into(), name, what, value: None, previous: None });
     }
 
-    /// Discards the changes of a key that was never visible.
-    pub(super) fn forget_key(&mut self, key: &KvKey) {
+    /// Discards the changes of keys that were never visible.
+    pub(super) fn forget_keys(&mut self, keys: &BTreeSet<KvKey>) {
         if let Some(changes) = &mut self.0 {
-            changes.retain(|change| change.key() != Some(key));
+            changes.retain(|change| change.key().is_none_or(|key| !keys.contains(key)));
         }
     }
 }

@@ -4,9 +4,12 @@
 //! decreases. Beyond a limit, the older half of the tombstones is merged into a floor, which is the minimum index of
 //! every absent key and every prefix.
 
+mod listing;
 mod prefix_trie;
 mod shared_deletions;
+mod tree_removal;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::View;
@@ -18,6 +21,8 @@ use crate::ids::Index;
 use crate::kv::{KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvRefusal};
 use crate::model::Versioned;
 use crate::session::SessionId;
+
+pub use listing::ChangedKey;
 
 use prefix_trie::PrefixTrie;
 use shared_deletions::SharedDeletions;
@@ -97,9 +102,7 @@ impl StateChange<'_> {
                 Ok(())
             }
             KvChange::DeleteTree(prefix) => {
-                let keys: Vec<KvKey> =
-                    self.state.keys.entries_under(prefix).map(|entry| entry.value.key.clone()).collect();
-                keys.iter().for_each(|key| self.remove_key(key));
+                self.remove_tree(prefix);
                 Ok(())
             }
         }
@@ -160,7 +163,7 @@ impl StateChange<'_> {
         let before = old.as_ref().and_then(|old| old.value.session.as_ref());
         self.state.sessions.set_key_holder(&entry.key, before, entry.session.as_ref());
         let is_first_change = self.touched.insert(Topic::Key(entry.key.clone()));
-        if is_first_change && old.is_none() {
+        if is_first_change && old.is_none() && !self.is_in_removed_tree(&entry.key) {
             self.new_keys.push(entry.key.clone());
         }
 
@@ -176,16 +179,20 @@ impl StateChange<'_> {
         self.recorder.record_key(Some(&old.value), None);
         self.state.sessions.set_key_holder(key, old.value.session.as_ref(), None);
         self.state.keys.entries.remove(key);
-        self.state.note_shared_deletion(key, self.index);
+        self.state.note_shared_deletions(std::slice::from_ref(key), self.index);
     }
 
     /// A key that was created and removed by the same command was never visible.
     pub(super) fn forget_transient_keys(&mut self) {
+        let mut transient = BTreeSet::new();
         for key in std::mem::take(&mut self.new_keys) {
             if !self.state.keys.entries.contains_key(&key) {
-                self.recorder.forget_key(&key);
-                self.touched.remove(&Topic::Key(key));
+                self.touched.remove(&Topic::Key(key.clone()));
+                transient.insert(key);
             }
+        }
+        if !transient.is_empty() {
+            self.recorder.forget_keys(&transient);
         }
     }
 }
@@ -214,12 +221,6 @@ impl<'a> View<'a> {
             return None;
         }
         self.state().keys.entries.get(key).map(Arc::as_ref)
-    }
-
-    /// The entries of all keys that start with `prefix`, in the order of the keys.
-    pub fn keys_under(self, prefix: &'a str) -> impl Iterator<Item = &'a Versioned<KvEntry>> {
-        let entries = self.state().keys.entries_under(prefix).map(Arc::as_ref);
-        entries.filter(move |entry| self.shows(self.authority().may_read_key(&entry.value.key)))
     }
 }
 

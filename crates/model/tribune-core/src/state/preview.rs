@@ -34,6 +34,9 @@ impl State {
                     old.is_none_or(|old| old.value != put.value || old.flags != put.flags)
                         && self.require_writable(change).is_ok()
                 }
+                KvChange::DeleteTree(prefix) => {
+                    self.keys.entries_under(prefix).next().is_some() && self.require_writable(change).is_ok()
+                }
                 _ => false,
             },
             // A page always moves the position, and its preview would publish a whole prefix.

@@ -113,6 +113,11 @@ impl<K: Clone + Ord + Borrow<str>> Tombstones<K> {
         }
     }
 
+    /// Merges all tombstones into a floor at `index`, which must be the newest, and returns them.
+    pub(super) fn merge_all(&mut self, index: Index) -> PersistentMap<K, Index> {
+        std::mem::replace(self, Self { floor: index, ..Self::default() }).indexes
+    }
+
     /// Removes the tombstone of a recreated record, which has its own index.
     pub(super) fn forget(&mut self, key: &K) {
         if self.indexes.contains_key(key) {

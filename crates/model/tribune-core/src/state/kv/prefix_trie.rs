@@ -26,6 +26,13 @@ struct PrefixTrieNode {
     children: Vec<Arc<PrefixTrieNode>>,
 }
 
+/// What a removal takes away at the end of its path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TrieRemoval {
+    Key,
+    Subtree,
+}
+
 impl PrefixTrie {
     /// Records that the key last changed at `index`, which must not be older than its index so far.
     pub(in crate::state) fn set_index(&mut self, key: &str, index: Index) {
@@ -58,7 +65,12 @@ impl PrefixTrie {
 
     /// Removes a key.
     pub(in crate::state) fn remove(&mut self, key: &str) {
-        self.root.remove(key.as_bytes());
+        self.root.remove(key.as_bytes(), TrieRemoval::Key);
+    }
+
+    /// Removes all keys that start with `prefix`, without visiting them.
+    pub(in crate::state) fn remove_under(&mut self, prefix: &str) {
+        self.root.remove(prefix.as_bytes(), TrieRemoval::Subtree);
     }
 
     /// The newest index of all keys that start with `prefix`; zero when there are none.
@@ -133,16 +145,27 @@ impl PrefixTrieNode {
         self.children.push(Arc::new(lower));
     }
 
-    fn remove(&mut self, rest: &[u8]) {
+    fn remove(&mut self, rest: &[u8], removal: TrieRemoval) {
         match rest.first() {
-            None => self.own = None,
+            None => {
+                self.own = None;
+                if removal == TrieRemoval::Subtree {
+                    self.children.clear();
+                }
+            }
             Some(first) => {
                 let Ok(at) = self.children.binary_search_by_key(first, |child| child.label[0]) else {
                     return;
                 };
-                let Some(below) = rest.strip_prefix(&*self.children[at].label) else { return };
+                let label = &*self.children[at].label;
+                let below = match rest.strip_prefix(label) {
+                    Some(below) => below,
+                    // A prefix can end inside a label.
+                    None if removal == TrieRemoval::Subtree && label.starts_with(rest) => &[],
+                    None => return,
+                };
                 let child = Arc::make_mut(&mut self.children[at]);
-                child.remove(below);
+                child.remove(below, removal);
                 if child.own.is_none() && child.children.is_empty() {
                     self.children.remove(at);
                 } else {
@@ -217,6 +240,9 @@ mod tests {
                 prop_assert_eq!(trie.newest_under(&prefix), Index(newest.max().unwrap_or(0)));
                 prop_assert_eq!(&trie, &built(&keys));
             }
+            trie.remove_under(&prefix);
+            keys.retain(|key, _| !key.starts_with(&prefix));
+            prop_assert_eq!(&trie, &built(&keys));
         }
     }
 

@@ -9,7 +9,7 @@ use crate::ids::Index;
 use crate::kv::KvKey;
 use crate::state::State;
 use crate::state::tables::PersistentMap;
-use crate::state::topic::Tombstones;
+use crate::state::topic::{TOMBSTONES_MAX, Tombstones};
 
 /// The tombstones of each granted prefix. A prefix gets them at the first deletion of any key, because until then the
 /// common ones are as good.
@@ -33,16 +33,25 @@ impl SharedDeletions {
 }
 
 impl State {
-    /// Records a deletion. Call it before the key gets its common tombstone, which may push out others.
-    pub(super) fn note_shared_deletion(&mut self, key: &KvKey, index: Index) {
+    /// Records the deletion of `keys`, which are in ascending order. Call it before they get their common tombstones,
+    /// which may push out others.
+    pub(super) fn note_shared_deletions(&mut self, keys: &[KvKey], index: Index) {
         if !self.keys.shared_deletions.has_current_grants {
             self.keys.shared_deletions = self.shared_deletions_for_grants();
         }
         let by_prefix = &mut self.keys.shared_deletions.by_prefix;
-        let covers = |prefix: &&KvKey| key.as_str().starts_with(prefix.as_str());
-        let prefixes: Vec<KvKey> = by_prefix.keys().filter(covers).cloned().collect();
+        let is_affected = |prefix: &&KvKey| !keys_with_prefix(keys, prefix).is_empty();
+        let prefixes: Vec<KvKey> = by_prefix.keys().filter(is_affected).cloned().collect();
         for prefix in prefixes {
-            by_prefix.entry(prefix).or_default().add(key.clone(), index);
+            let deleted = keys_with_prefix(keys, &prefix);
+            let own = by_prefix.entry(prefix).or_default();
+            if deleted.len() > TOMBSTONES_MAX {
+                own.merge_all(index);
+                continue;
+            }
+            for key in deleted {
+                own.add(key.clone(), index);
+            }
         }
     }
 
@@ -92,4 +101,10 @@ impl KvTable {
         }
         own
     }
+}
+
+/// Returns the part of the ascending `keys` that starts with `prefix`.
+fn keys_with_prefix<'a>(keys: &'a [KvKey], prefix: &KvKey) -> &'a [KvKey] {
+    let following = &keys[keys.partition_point(|key| key < prefix)..];
+    &following[..following.partition_point(|key| key.as_str().starts_with(prefix.as_str()))]
 }
