@@ -122,7 +122,8 @@ mod tests {
 
     /// Applies the operations as one command, and compares the result with removing each key by itself.
     fn check(before: &State, operations: &[KvChange]) {
-        let (mut fast, mut slow) = (before.clone(), before.clone());
+        let mut fast = before.clone();
+        let mut slow = before.clone();
         let mut whole = StateChange::new(&mut fast, NOW, ChangeRecorder::recording());
         let mut single = StateChange::new(&mut slow, NOW, ChangeRecorder::recording());
         for operation in operations {

@@ -221,6 +221,20 @@ fn unrelated_deletions_cause_no_listing() {
 }
 
 #[test]
+fn the_removal_of_a_large_tree_reaches_a_copy_of_a_part_of_it() {
+    for (large, is_listing) in [("cache/", false), ("config/large/", true)] {
+        let mut sites = Sites::new();
+        write(&mut sites.source, put("config/a", "old"));
+        sites.catch_up();
+        let puts = (0..=TOMBSTONES_MAX).map(|number| TxnOp::Kv(put(&format!("{large}{number}"), "")));
+        run(&mut sites.source, Command::Transaction(Box::new(Transaction(puts.collect()))));
+        write(&mut sites.source, KvChange::DeleteTree("c".into()));
+        assert_eq!(sites.page().unwrap().is_listing, is_listing, "{large}");
+        sites.catch_up();
+    }
+}
+
+#[test]
 fn a_new_empty_source_deletes_nothing() {
     let mut sites = Sites::new();
     write(&mut sites.source, put("config/a", "1"));
