@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use tribune_core::{Change, ChangeAuthor, Index, Timestamp};
@@ -57,6 +58,9 @@ impl HistoryEvent {
 pub(crate) struct BatchQueue {
     waiting: Mutex<WaitingEvents>,
     filled: Condvar,
+    /// Whether a reader has begun to wait since the recorder last gathered events.
+    is_awaited: Mutex<bool>,
+    awaited: Condvar,
 }
 
 /// The events that the recorder takes in one batch.
@@ -95,6 +99,19 @@ impl BatchQueue {
         self.filled.notify_one();
     }
 
+    /// Ends the current or the next [`Self::gather`], because a reader waits for the next event.
+    pub(crate) fn note_reader(&self) {
+        *self.is_awaited.lock() = true;
+        self.awaited.notify_one();
+    }
+
+    /// Blocks for `time` so that events accumulate, unless a reader waits for them.
+    pub(crate) fn gather(&self, time: Duration) {
+        let mut is_awaited = self.is_awaited.lock();
+        self.awaited.wait_while_for(&mut is_awaited, |is_awaited| !*is_awaited, time);
+        *is_awaited = false;
+    }
+
     /// Blocks until the queue is non-empty or closed, then takes all events.
     pub(crate) fn take_all(&self) -> WaitingEvents {
         let mut waiting = self.waiting.lock();
@@ -117,6 +134,16 @@ mod tests {
         let change = Change::Key { key, what: KeyChange::Written, session: None, flags: 0, value, previous: None };
         let entries = vec![AppliedEntry { index: Index(index), author: None, changes: vec![change; 1024] }];
         HistoryEvent::Applied(AppliedChanges { through: Index(index), time: Timestamp(0), entries })
+    }
+
+    #[test]
+    fn a_waiting_reader_ends_one_gathering() {
+        let queue = BatchQueue::default();
+        std::thread::scope(|scope| {
+            scope.spawn(|| queue.gather(Duration::from_secs(3600)));
+            queue.note_reader();
+        });
+        assert!(!*queue.is_awaited.lock());
     }
 
     #[test]

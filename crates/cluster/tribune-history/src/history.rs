@@ -24,8 +24,8 @@ use crate::timeline::Timeline;
 /// Memory limit for the history of a server without a data directory.
 const MEMORY_BYTES_MAX: u64 = 32 << 20;
 
-/// How long changes are batched before they are written. Under load, every write would otherwise wake the thread and
-/// touch a file. The resulting lag is not noticeable.
+/// How long changes are batched before they are written, unless a reader waits for them. Under load, every write would
+/// otherwise wake the thread and touch a file.
 const GATHERING_TIME: Duration = Duration::from_millis(5);
 
 /// The history's retention limits and location.
@@ -206,6 +206,11 @@ impl History {
 
     /// Waits until the history advances past `after`, `until` is reached, or the history closes.
     pub async fn wait(&self, after: HistoryCursor, until: Instant) {
+        if let HistoryWriter::Thread { queue, .. } = &self.0.writer
+            && self.end() <= after
+        {
+            queue.note_reader();
+        }
         let mut progress = self.0.progress.subscribe();
         let mut closing = self.0.is_closing.subscribe();
         tokio::select! {
@@ -266,6 +271,6 @@ fn record_until_closed(mut recorder: Recorder, opened: watch::Sender<()>, queue:
             recorder.close();
             return;
         }
-        std::thread::sleep(GATHERING_TIME);
+        queue.gather(GATHERING_TIME);
     }
 }

@@ -18,7 +18,7 @@ use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
 use tribune_core::{
     Authority, Change, ChangeKind, ChangedValue, Command, FoldedName, HealthStatus, Index, KeySelection, KvKey,
-    ReadConsistency, State, reauthorize_after,
+    ReadConsistency, State, Topic, reauthorize_after,
 };
 use tribune_history::{
     AuthorSelection, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, PastChange, PastEvent, StatusSince,
@@ -33,8 +33,8 @@ use crate::server_context::ServerContext;
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-/// Minimum interval between a waiter's polls that find no matching change. On a busy server, thousands of clients may
-/// be waiting for rare changes.
+/// The pause of a waiter that was woken for no matching change. On a busy server, thousands of clients may be waiting
+/// for rare changes.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Interval at which an idle stream sends its cursor as a keep-alive.
@@ -268,13 +268,27 @@ impl HistoryFollower {
             }
 
             if page.is_latest {
+                // Only a waiter that was woken in vain pauses, so that changes in a row arrive without delay.
+                if waiting.is_some() {
+                    Box::pin(self.pause(page.cursor, (last_poll + POLL_INTERVAL_MIN).min(until))).await;
+                }
                 waiting.get_or_insert_with(|| self.context.dc.count_waiting());
                 let dc = &self.context.dc;
                 let wait = dc.replica.read_after_wait(self.consistency, until, history.wait(page.cursor, until));
                 reauthorize_after(&*dc.authorizer, &caller, wait).await?.0.transpose()?;
-                sleep_until((last_poll + POLL_INTERVAL_MIN).min(until)).await;
             }
         }
+    }
+
+    /// Sleeps until `end`, or until one of the keys that the client follows has changed after `cursor`.
+    async fn pause(&self, cursor: HistoryCursor, end: Instant) {
+        let topic = match &self.filter.key {
+            Some(KeySelection::One(key)) => Topic::Key(key.clone()),
+            Some(KeySelection::Below(prefix)) => Topic::Prefix(prefix.clone()),
+            None => return sleep_until(end).await,
+        };
+        let last_read = Index(cursor.index.0.saturating_sub(1));
+        self.context.dc.replica.changed(&topic, last_read, end).await;
     }
 
     async fn read_page(&self) -> Result<Result<HistoryPage, HistoryReadError>, Error> {

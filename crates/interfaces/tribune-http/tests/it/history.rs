@@ -12,7 +12,7 @@ use tribune_core::acl::DefaultPolicy;
 use tribune_core::{CommonFeatureLevel, FeatureLevel, Index, Timestamp};
 
 use crate::acl::{bootstrap, prepare, start};
-use crate::node::{TIMEOUT, TestNode};
+use crate::node::{TIMEOUT, TestNode, in_no_time};
 
 async fn set_check(node: &TestNode, status: &str) {
     let body = format!(
@@ -147,6 +147,29 @@ async fn stream_sends_new_changes_and_resumes_from_a_cursor() {
     set_check(&node, "warning").await;
     let event = next_event(&mut open(id.strip_prefix("id: ").unwrap()).await).await;
     assert!(event.contains(r#""From":"critical","To":"warning""#) && event.matches("data: ").count() == 1, "{event}");
+}
+
+#[tokio::test]
+async fn a_stream_sends_changes_in_a_row_without_a_pause() {
+    let node = TestNode::start().await;
+    set_check(&node, "passing").await;
+    tokio::time::pause();
+    let moment = std::time::Duration::from_millis(2);
+    // A follower of keys does not even pause after changes to other keys.
+    for (filter, other_keys) in [("kind=key", &[][..]), ("prefix=app/", &["x", "y"][..])] {
+        let request = Request::get(format!("/v1/tribune/history?{filter}")).header("accept", "text/event-stream");
+        let mut stream = node.http.handle(&mut request.body(Body::empty()).unwrap()).await.into_body();
+        for round in 0..3 {
+            let write = async {
+                for key in other_keys.iter().chain(&["app/a"]) {
+                    tokio::time::sleep(moment).await;
+                    in_no_time(node.put_ok(&format!("/v1/kv/{key}"), &format!("{filter} {round}"))).await;
+                }
+            };
+            let (event, ()) = tokio::join!(timeout(10 * moment, next_event(&mut stream)), write);
+            assert!(event.expect(filter).contains("app/a"));
+        }
+    }
 }
 
 #[tokio::test]

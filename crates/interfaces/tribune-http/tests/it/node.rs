@@ -247,6 +247,19 @@ impl TestNode {
     }
 }
 
+/// Runs a write while a paused clock stands still. It would otherwise jump ahead whenever the log's thread is working.
+pub(crate) async fn in_no_time<T>(write: impl Future<Output = T>) -> T {
+    // openraft sleeps before it reports two flushes at the same instant.
+    tokio::time::advance(Duration::from_millis(1)).await;
+    let (done, running) = std::sync::mpsc::channel::<()>();
+    // Tokio does not advance the clock during a blocking task.
+    let brake = tokio::task::spawn_blocking(move || running.recv_timeout(TIMEOUT));
+    let output = write.await;
+    drop(done);
+    assert_eq!(brake.await.unwrap(), Err(std::sync::mpsc::RecvTimeoutError::Disconnected));
+    output
+}
+
 impl TestResponse {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
