@@ -21,6 +21,7 @@ mod agent_operations;
 mod extract;
 mod forwarded_call;
 mod forwarding;
+mod key_queues;
 mod server_context;
 mod server_operations;
 mod service_clients;
@@ -92,8 +93,8 @@ pub fn datacenter_router(
     service_clients: Arc<ServiceClients>,
     config: DatacenterApiConfig,
 ) -> Router {
-    let context =
-        ServerContext { dc: Arc::new(DatacenterContext::new(replica, authorizer, service_clients, config)), server };
+    let dc = Arc::new(DatacenterContext::new(replica, authorizer, service_clients, config));
+    let context = ServerContext { dc, server, lock_queues: Default::default() };
     let routes = catalog::routes()
         .merge(health::routes())
         .merge(status::routes())

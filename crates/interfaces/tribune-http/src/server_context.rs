@@ -9,6 +9,7 @@ use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterN
 
 use crate::error::Error;
 use crate::extract::Authorized;
+use crate::key_queues::LockQueues;
 use crate::read::blocking::DatacenterContext;
 use crate::response::JsonBody;
 use crate::server_operations::ServerOperations;
@@ -17,6 +18,7 @@ use crate::server_operations::ServerOperations;
 pub(crate) struct ServerContext {
     pub(crate) dc: Arc<DatacenterContext>,
     pub(crate) server: Arc<dyn ServerOperations>,
+    pub(crate) lock_queues: LockQueues,
 }
 
 impl ServerContext {

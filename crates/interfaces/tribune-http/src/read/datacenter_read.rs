@@ -85,6 +85,11 @@ impl DatacenterRead {
         Ok((state, authority))
     }
 
+    /// Makes this a read that does not block, for a handler that has already waited.
+    pub(crate) fn end_wait(&mut self) {
+        self.parsed.options.index = Index(0);
+    }
+
     /// Responds to a query.
     ///
     /// This method and its variants box their future, because blocking queries wait in it and so that it is compiled

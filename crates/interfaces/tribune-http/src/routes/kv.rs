@@ -1,17 +1,20 @@
 //! Handlers for `/v1/kv/…`: the key-value store.
 
+mod changes;
+mod contention;
+
 use axum::Router;
 use axum::body::HttpBody;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
-use tribune_api::kv::{self, KvEntryJson};
+use tribune_api::kv::{self, CHANGES_PARAMETER, CONTENDER_PARAMETER, KvEntryJson};
 use tribune_api::summary::LockSummary;
-use tribune_api::{ApiError, json};
+use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::View;
-use tribune_core::{Command, CommandOutcome, CommandRefusal, KvChange, KvKey, KvRefusal, Topic};
+use tribune_core::{Command, CommandOutcome, CommandRefusal, KvChange, KvKey, KvPutMode, KvRefusal, Topic};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -38,6 +41,10 @@ async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Respo
         return list_key_names(read, path).await;
     }
     if read.query.has_flag("recurse") {
+        // The rarer forms are boxed, so that other blocking queries hold no memory for them.
+        if read.query.get(CHANGES_PARAMETER).is_some() {
+            return Box::pin(changes::get_changes(read, path)).await;
+        }
         return get_subtree(read, path).await;
     }
 
@@ -46,13 +53,27 @@ async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Respo
         return get_raw_value(read, key).await;
     }
 
+    if let Some(session) = read.query.get_non_empty(CONTENDER_PARAMETER) {
+        let session = kv::parse_session_or_unused(session)?;
+        return Box::pin(contention::get_key_in_turn(read, key, session)).await;
+    }
+
+    let query = entry_query(&key);
+    let render = move |view: View<'_>, layout| render_entry(view, &key, layout);
+    read.respond_with_plan_then(query, render, refuse_empty).await
+}
+
+fn entry_query(key: &KvKey) -> CacheableQuery {
     let query = CacheableQuery::new("/v1/kv/", key.as_str(), Topic::Key(key.clone()));
-    let query = query.needing(Resource::Key, key.as_str(), Access::Read);
-    let render = move |view: View<'_>, layout| match view.kv_entry(&key) {
+    query.needing(Resource::Key, key.as_str(), Access::Read)
+}
+
+/// Renders the entry of a key as a list of one, or nothing if there is none.
+fn render_entry(view: View<'_>, key: &KvKey, layout: Layout) -> Result<Vec<u8>, ApiError> {
+    match view.kv_entry(key) {
         Some(entry) => json::to_vec(&[KvEntryJson(entry)], layout),
         None => Ok(Vec::new()),
-    };
-    read.respond_with_plan_then(query, render, refuse_empty).await
+    }
 }
 
 /// Turns an empty response into a 404. Also removes the consistency header, which KV responses do not have.
@@ -124,7 +145,7 @@ async fn list_key_names(read: DatacenterRead, prefix: String) -> Result<Response
     let mut query = tree_query(&read, "/v1/kv/?keys", &prefix);
     query.add_parameter("separator", &separator);
     let render = move |view: View<'_>, layout| {
-        let keys = view.keys_under(&prefix).map(|entry| entry.value.key.as_str());
+        let keys = view.keys_by_folder(&prefix, &separator).map(|entry| entry.value.key.as_str());
         let mut names = kv::list_key_names(keys, &prefix, &separator).peekable();
         if names.peek().is_none() && !prefix.is_empty() {
             return Ok(Vec::new());
@@ -141,6 +162,9 @@ async fn put_key(
     value: Bytes,
 ) -> Result<JsonBody, Error> {
     let put = kv::parse_put(&key, &query, &value)?;
+    if matches!(put.mode, KvPutMode::Acquire(_)) {
+        return Box::pin(contention::acquire_in_turn(&context, put, &query)).await;
+    }
     apply_change(&context, KvChange::Put(put), &query).await
 }
 

@@ -16,6 +16,8 @@ mod federated_reads;
 mod history;
 mod invitation;
 mod kv;
+mod kv_changes;
+mod lock_contention;
 mod login;
 mod maintenance;
 mod node;
