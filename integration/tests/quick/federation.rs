@@ -2,6 +2,7 @@
 
 mod access_control;
 mod addresses;
+mod key_changes;
 mod queries;
 mod sessions;
 mod untrusted;

@@ -213,6 +213,16 @@ impl Client {
         })
     }
 
+    /// Sends a read to each agent at most once, for callers that pace their own retries.
+    pub(crate) async fn read_once(&self, request: &ApiRequest) -> Result<RawResponse, Error> {
+        self.try_each_agent(request).await.map_err(|error| match error {
+            AttemptError::Final(error) => error,
+            AttemptError::NotDone(last) | AttemptError::OutcomeUnknown(last) => {
+                Error::Unavailable { attempts: 1, last }
+            }
+        })
+    }
+
     /// Tries each agent once until one responds, starting with the preferred one and skipping open circuit breakers.
     pub(crate) fn try_each_agent<'a>(
         &'a self,
@@ -253,12 +263,16 @@ pub(crate) fn decode_response<T: DeserializeOwned>(
     reply: &RawResponse,
     source: ResponseSource,
 ) -> Result<ApiQueryResponse<T>, Error> {
-    let value = serde_json::from_slice(&reply.body).map_err(|error| Error::Malformed {
+    Ok(ApiQueryResponse::new(decode_json(reply, &reply.body)?, &reply.headers, source))
+}
+
+/// Decodes `json`, which is the body of `reply` or a part of it.
+pub(crate) fn decode_json<T: DeserializeOwned>(reply: &RawResponse, json: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(json).map_err(|error| Error::Malformed {
         address: reply.address.clone(),
         reason: format!(
             "unexpected JSON ({error}); check that this is an agent's HTTP address, and that the agent is not newer \
              than this client"
         ),
-    })?;
-    Ok(ApiQueryResponse::new(value, &reply.headers, source))
+    })
 }

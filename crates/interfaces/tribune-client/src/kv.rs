@@ -8,6 +8,7 @@ use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
+use crate::watch::{Watch, start_tree_watch};
 
 /// The entry of one key, if there is one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -20,14 +21,27 @@ impl From<Vec<KvPair>> for KvLookup {
     }
 }
 
+/// How the keys under a prefix differ from those that a watch has reported so far. Both lists are in byte order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KvTreeChanges {
+    /// The entries that are new or have changed.
+    pub written: Vec<KvPair>,
+    /// The keys that were deleted, or that the token may no longer read.
+    pub deleted: Vec<String>,
+}
+
 /// Reads a key. A watch on a missing key blocks until the key is created.
 pub fn get(key: &str) -> ApiQuery<KvLookup> {
     ApiQuery::new(ApiRequest::for_key(Method::GET, key).allow_not_found())
 }
 
 /// Reads all keys that start with `prefix`, in byte order. The empty prefix matches all keys.
+///
+/// A watch of this query receives only the keys that change, unless the agent is Consul.
 pub fn get_tree(prefix: &str) -> ApiQuery<Vec<KvPair>> {
-    ApiQuery::new(ApiRequest::for_key(Method::GET, prefix).with_parameter("recurse", "").allow_not_found())
+    let mut request = ApiRequest::for_key(Method::GET, prefix).with_parameter("recurse", "").allow_not_found();
+    request.is_tree = true;
+    ApiQuery::new(request)
 }
 
 /// Lists the names of all keys that start with `prefix`. With a `separator`, names are truncated after its first
@@ -116,6 +130,26 @@ impl KvDeleteRequest {
 }
 
 impl Client {
+    /// Watches a query from [`get_tree`]. The stream yields all keys first, and then only what has changed, so that an
+    /// update takes no longer for a large prefix than for a small one.
+    ///
+    /// ```no_run
+    /// # async fn run(client: tribune_client::Client) {
+    /// use futures::StreamExt;
+    ///
+    /// let mut changes = client.watch_changes(tribune_client::kv::get_tree("app/"));
+    /// while let Some(change) = changes.next().await {
+    ///     match change {
+    ///         Ok(change) => println!("{:?} written, {:?} deleted", change.value.written, change.value.deleted),
+    ///         Err(error) => eprintln!("the keys may be stale: {error}"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn watch_changes(&self, tree: ApiQuery<Vec<KvPair>>) -> Watch<KvTreeChanges> {
+        start_tree_watch(self.clone(), tree.request)
+    }
+
     /// Writes a value and returns whether its condition held. An unconditional write returns `true`.
     ///
     /// ```no_run

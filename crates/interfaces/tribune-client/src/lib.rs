@@ -42,6 +42,7 @@ mod fallback_cache;
 
 mod client;
 
+mod prefix_copy;
 mod watch;
 
 pub mod snapshot;

@@ -23,6 +23,8 @@ pub(crate) struct ApiRequest {
     pub(crate) extra_timeout: Duration,
     /// Whether "not found" stands for an empty list.
     pub(crate) not_found_is_empty: bool,
+    /// Whether this lists the entries under a prefix, so that a watch can ask for only those that have changed.
+    pub(crate) is_tree: bool,
     /// Whether the path may end in a slash.
     is_key: bool,
 }
@@ -70,6 +72,7 @@ impl ApiRequest {
             cache_control: None,
             extra_timeout: Duration::ZERO,
             not_found_is_empty: false,
+            is_tree: false,
             is_key: false,
         }
     }

@@ -17,11 +17,14 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tracing::debug;
 use tribune_api::headers;
+use tribune_api::kv::CHANGES_PARAMETER;
 
 use crate::api_query_response::{ApiQueryResponse, ResponseSource};
 use crate::client::{Client, decode_response};
-use crate::endpoint::{AttemptError, RawResponse};
+use crate::endpoint::RawResponse;
 use crate::error::Error;
+use crate::kv::KvTreeChanges;
+use crate::prefix_copy::PrefixCopy;
 use crate::request::ApiRequest;
 use crate::retry::RetryPolicy;
 
@@ -54,50 +57,64 @@ const OUTAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 pub type Watch<T> = BoxStream<'static, Result<ApiQueryResponse<T>, Error>>;
 
 pub(crate) fn start_watch<T: DeserializeOwned + Send + 'static>(client: Client, request: ApiRequest) -> Watch<T> {
-    let watch = WatchLoop { client, request, cursor: WatchCursor::default(), pacing: WatchPacing::default() };
-    let changes = futures::stream::unfold(watch, |mut watch| async move {
-        let change = watch.next_change().await;
-        Some((change, watch))
-    });
-    changes.boxed()
+    WatchLoop::new(client, request).into_stream(WatchLoop::read_value)
 }
+
+/// Starts a watch of the keys under a prefix that reports only their changes.
+pub(crate) fn start_tree_watch(client: Client, request: ApiRequest) -> Watch<KvTreeChanges> {
+    WatchLoop::new(client, request).into_stream(WatchLoop::read_tree_changes)
+}
+
+/// What a watch reports for one request: a change, nothing, or an error.
+type WatchReport<T> = Result<Option<ApiQueryResponse<T>>, Error>;
+
+/// Derives the report from the outcome of a request that was sent at some time.
+type WatchReader<T> = fn(&mut WatchLoop, Result<RawResponse, Error>, Instant) -> WatchReport<T>;
 
 struct WatchLoop {
     client: Client,
     request: ApiRequest,
     cursor: WatchCursor,
+    /// Used only for the keys under a prefix.
+    copy: PrefixCopy,
     pacing: WatchPacing,
 }
 
 impl WatchLoop {
+    fn new(client: Client, request: ApiRequest) -> Self {
+        Self {
+            client,
+            request,
+            cursor: WatchCursor::default(),
+            copy: PrefixCopy::default(),
+            pacing: WatchPacing::First,
+        }
+    }
+
+    fn into_stream<T: Send + 'static>(self, read: WatchReader<T>) -> Watch<T> {
+        let changes = futures::stream::unfold(self, move |mut watch| async move {
+            let change = watch.next_change(read).await;
+            Some((change, watch))
+        });
+        changes.boxed()
+    }
+
     /// Sends blocking queries until there is a change or an error to report.
-    async fn next_change<T: DeserializeOwned>(&mut self) -> Result<ApiQueryResponse<T>, Error> {
+    async fn next_change<T>(&mut self, read: WatchReader<T>) -> Result<ApiQueryResponse<T>, Error> {
         loop {
             let config = self.client.config();
-            tokio::time::sleep(self.pacing.next_delay(&config.retry, rand::random())).await;
+            let delay = self.pacing.next_delay(&config.retry, rand::random());
+            // Even an empty sleep lasts until the next tick of the timer.
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             let wait = config.watch_wait;
             let sent_at = Instant::now();
-            let request = self.request.clone();
-            let request = match &self.cursor.hash {
-                Some(hash) => request.with_hash(hash, wait),
-                None => request.with_wait(self.cursor.index, wait),
-            };
-            let outcome = match self.client.try_each_agent(&request).await {
-                Ok(reply) => Ok(reply),
-                Err(AttemptError::Final(error)) => Err(error),
-                Err(AttemptError::NotDone(last) | AttemptError::OutcomeUnknown(last)) => {
-                    Err(Error::Unavailable { attempts: 1, last })
-                }
-            };
-            let last_known = self.client.update_fallback(&self.request, &outcome, sent_at.into_std());
-            // An error is reported even if there is a fallback, so that the caller knows of the outage.
-            let seen = outcome.and_then(|reply| match last_known {
-                Some((newer, age)) => self.decode_change(newer, ResponseSource::LastKnown { age }),
-                None => self.decode_change(reply, ResponseSource::Agent),
-            });
-            match seen {
+            let outcome = self.client.read_once(&self.next_request(wait)).await;
+            match read(self, outcome, sent_at) {
                 Ok(Some(response)) => {
-                    self.pacing = WatchPacing::Changed;
+                    let is_incremental = !self.copy.cursor.is_empty();
+                    self.pacing = if is_incremental { WatchPacing::Incremental } else { WatchPacing::Changed };
                     return Ok(response);
                 }
                 Ok(None) => self.pacing = self.pacing.after_unchanged(sent_at.elapsed() >= wait / 2),
@@ -110,22 +127,66 @@ impl WatchLoop {
         }
     }
 
-    fn decode_change<T: DeserializeOwned>(
+    fn next_request(&self, wait: Duration) -> ApiRequest {
+        let cursor = self.request.is_tree.then_some(&self.copy.cursor);
+        let request = self.request.clone().with_optional(CHANGES_PARAMETER, cursor);
+        match &self.cursor.hash {
+            Some(hash) => request.with_hash(hash, wait),
+            None => request.with_wait(self.cursor.index, wait),
+        }
+    }
+
+    /// Reports the whole value if it has changed.
+    fn read_value<T: DeserializeOwned>(
         &mut self,
-        reply: RawResponse,
-        source: ResponseSource,
-    ) -> Result<Option<ApiQueryResponse<T>>, Error> {
+        outcome: Result<RawResponse, Error>,
+        sent: Instant,
+    ) -> WatchReport<T> {
+        let outcome = outcome.and_then(|reply| self.with_whole_body(reply));
+        let last_known = self.client.update_fallback(&self.request, &outcome, sent.into_std());
+        // An error is reported even if there is a fallback, so that the caller knows of the outage.
+        let reply = outcome?;
+        let (reply, source) = match last_known {
+            Some((newer, age)) => (newer, ResponseSource::LastKnown { age }),
+            None => (reply, ResponseSource::Agent),
+        };
         let response = decode_response(&reply, source)?;
         let hash = reply.headers.get(headers::CONTENT_HASH).and_then(|hash| hash.to_str().ok());
         self.cursor.hash = hash.map(str::to_owned);
-        if response.index.0 == 0 && hash.is_none() {
-            return Err(Error::Malformed {
-                address: reply.address,
-                reason: "the response has no index, so this query cannot be watched; poll it instead".into(),
-            });
-        }
-        Ok(self.cursor.advance_to(response.index.0, reply.body).then_some(response))
+        Ok(self.cursor.advance_to(watched_index(&reply)?, reply.body).then_some(response))
     }
+
+    /// Replaces the changes of a prefix with the list of all its entries.
+    fn with_whole_body(&mut self, mut reply: RawResponse) -> Result<RawResponse, Error> {
+        if self.request.is_tree {
+            self.copy.update(&mut reply)?;
+            reply.body = self.copy.to_list().into();
+        }
+        Ok(reply)
+    }
+
+    /// Reports the changes of a prefix, and its first response even if that has no keys.
+    fn read_tree_changes(&mut self, outcome: Result<RawResponse, Error>, _: Instant) -> WatchReport<KvTreeChanges> {
+        let mut reply = outcome?;
+        // This comes first, because an error after the update would keep its changes from the caller.
+        let index = watched_index(&reply)?;
+        let changes = self.copy.update(&mut reply)?;
+        let is_news = self.cursor.body.is_none() || changes != KvTreeChanges::default();
+        self.cursor.advance_to(index, Bytes::new());
+        Ok(is_news.then(|| ApiQueryResponse::new(changes, &reply.headers, ResponseSource::Agent)))
+    }
+}
+
+/// Returns the index of a response. It is 0 for one that has a hash instead.
+fn watched_index(reply: &RawResponse) -> Result<u64, Error> {
+    let index = headers::read_index(&reply.headers).unwrap_or_default().0;
+    if index == 0 && !reply.headers.contains_key(headers::CONTENT_HASH) {
+        return Err(Error::Malformed {
+            address: reply.address.clone(),
+            reason: "the response has no index, so this query cannot be watched; poll it instead".into(),
+        });
+    }
+    Ok(index)
 }
 
 /// The index or hash of the last response, and its body.
@@ -147,13 +208,14 @@ impl WatchCursor {
 }
 
 /// The pacing of a watch's next request.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WatchPacing {
     /// No request was sent yet.
-    #[default]
     First,
     /// There was a change.
     Changed,
+    /// There was a change, and only that was sent, so that a delay would save little.
+    Incremental,
     /// The agent blocked for the requested time, and nothing changed.
     Waited,
     /// Number of consecutive errors or early responses without a change.
@@ -194,7 +256,7 @@ impl WatchPacing {
 
     fn next_delay(self, policy: &RetryPolicy, random: f64) -> Duration {
         match self {
-            Self::First | Self::Waited => Duration::ZERO,
+            Self::First | Self::Incremental | Self::Waited => Duration::ZERO,
             Self::Changed => JITTER_MAX.mul_f64(random),
             Self::BackingOff(times) => policy.backoff_delay(times, random),
             Self::Outage(times) => policy.backoff_delay(times, 1.0).min(OUTAGE_DELAY_MAX).mul_f64(random),

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::StreamExt;
-use tribune_client::{Client, Config, Error, agent, catalog};
+use tribune_client::{Client, Config, Error, agent, catalog, kv};
 
 use crate::fake_agent::{FakeAgent, Reply, config};
 
@@ -115,4 +115,44 @@ async fn query_without_an_index_cannot_be_watched() {
     let server = FakeAgent::start(|_, _| Reply::Status(200, "{}")).await;
     let first = server.client().watch(agent::checks()).next().await.unwrap();
     assert!(first.unwrap_err().to_string().contains("cannot be watched"));
+}
+
+/// Starts an agent whose prefix is listed, changed, listed by a server that ignores `?changes`, and then replaced.
+async fn agent_with_changing_keys() -> FakeAgent {
+    FakeAgent::start(|number, uri| {
+        let script = [
+            ("", r#"{"Cursor":"c1","Complete":true,"Entries":[{"Key":"a"},{"Key":"b"}],"Deleted":[]}"#),
+            ("c1&index=1", r#"{"Cursor":"c2","Complete":false,"Entries":[],"Deleted":["never"]}"#),
+            ("c2&index=2", r#"{"Cursor":"c3","Complete":false,"Entries":[{"Key":"c"}],"Deleted":["a"]}"#),
+            ("c3&index=3", r#"[{"Key":"b","Flags":1},{"Key":"c"}]"#),
+            ("&index=4", r#"{"Cursor":"c5","Complete":true,"Entries":[{"Key":"d"}],"Deleted":[]}"#),
+        ];
+        let Some((cursor, body)) = script.get(number) else { return Reply::Silence };
+        assert_eq!(uri.trim_end_matches("&wait=60000ms"), format!("/v1/kv/?recurse=&changes={cursor}"));
+        Reply::Json(number as u64 + 1, (*body).to_owned())
+    })
+    .await
+}
+
+fn key_names(pairs: &[kv::KvPair]) -> String {
+    pairs.iter().map(|pair| pair.key.as_str()).collect()
+}
+
+#[tokio::test]
+async fn a_watch_of_a_prefix_builds_the_list_from_its_changes() {
+    let server = agent_with_changing_keys().await;
+    let mut watch = server.client().watch(kv::get_tree(""));
+    for expected in ["ab", "bc", "bc", "d"] {
+        assert_eq!(key_names(&watch.next().await.unwrap().unwrap().value), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_watch_of_changes_reports_the_difference_also_for_a_complete_list() {
+    let server = agent_with_changing_keys().await;
+    let mut watch = server.client().watch_changes(kv::get_tree(""));
+    for expected in ["+ab -", "+c -a", "+b -", "+d -bc"] {
+        let changes = watch.next().await.unwrap().unwrap().value;
+        assert_eq!(format!("+{} -{}", key_names(&changes.written), changes.deleted.concat()), expected);
+    }
 }
