@@ -4,6 +4,8 @@
 //! A watch that is evicted from the agent's fair share ends with an error, and its subscribers try to start it again.
 //! Clients would not resubscribe unless their stream closed, which would also remove their instances.
 
+mod lingering;
+
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Backoff};
 use tribune_net::{ClientConnection, FairShare, MemoryReservation, ShareFull, SharePermit};
 
+use self::lingering::LingeringWatches;
 use crate::agent_api::{AgentApi, NacosCaller};
 use crate::error::Error;
 use crate::service_info::next_timestamp_ms;
@@ -41,9 +44,7 @@ const CROWDED_WAIT: Duration = Duration::from_secs(60);
 /// Interval at which a subscriber tries to restart an evicted watch.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a watch is kept for clients that poll. Java clients poll at least once a minute.
-const LINGER_TIME: Duration = Duration::from_secs(65);
-/// The watches that are kept for that may use the fair share divided by this.
+/// The watches that are kept for clients that poll may use the fair share divided by this.
 const LINGER_DIVISOR: usize = 8;
 
 /// Something that clients can follow.
@@ -82,8 +83,7 @@ pub(crate) struct WatchPosition {
 pub(crate) struct SharedWatches<S: FollowedSubject> {
     api: AgentApi,
     running: Mutex<RunningWatches<S>>,
-    /// Subscribers that stand in for polling clients between their requests.
-    lingering: moka::sync::Cache<WatchKey<S>, watch::Receiver<WatchState<S::Value>>>,
+    lingering: LingeringWatches<WatchKey<S>, watch::Receiver<WatchState<S::Value>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -108,11 +108,8 @@ pub(crate) struct WatchSubscription<V> {
 
 impl<S: FollowedSubject> SharedWatches<S> {
     pub(crate) fn new(api: AgentApi, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
-        let lingering = moka::sync::Cache::builder()
-            .weigher(|(subject, _): &WatchKey<S>, _| subject.cost() as u32)
-            .max_capacity((api.host.share().capacity() / LINGER_DIVISOR) as u64)
-            .time_to_idle(LINGER_TIME)
-            .build();
+        let capacity = (api.host.share().capacity() / LINGER_DIVISOR) as u64;
+        let lingering = LingeringWatches::new(capacity, |(subject, _): &WatchKey<S>| subject.cost() as u32);
         Arc::new(Self { api, running: Mutex::default(), lingering, tasks, stop })
     }
 
@@ -122,7 +119,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
 
     /// Ends the watches that nobody polls any more.
     pub(crate) fn release_idle(&self) {
-        self.lingering.run_pending_tasks();
+        self.lingering.subscribers.run_pending_tasks();
     }
 
     /// Follows a subject. Fails if the caller may not read it, or has exhausted its memory budget or its share.
@@ -209,8 +206,27 @@ impl<S: FollowedSubject> SharedWatches<S> {
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
         let subscription = self.subscribe(subject, caller).await?;
-        self.lingering.get_with((subject.clone(), caller.token.clone()), || subscription.states.clone());
+        self.lingering.subscribers.get_with((subject.clone(), caller.token.clone()), || subscription.states.clone());
         Ok(subscription)
+    }
+
+    /// Returns the current value for a client that polls, like [`WatchSubscription::current`].
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        subject: &S,
+        caller: &NacosCaller,
+    ) -> Result<(Arc<S::Value>, u64), Error> {
+        let key = (subject.clone(), caller.token.clone());
+        if self.lingering.admit(&key, subject.cost() as u32) || self.running.lock().contains_key(&key) {
+            return self.poll(subject, caller).await?.current().await;
+        }
+        tracing::debug!("reading without a watch, because there is no room to keep it");
+        let token = caller.token.as_ref();
+        subject.check_access(&self.api.authorize(token).await?)?;
+        // Before the read, so that a change which it misses is pushed with a later timestamp.
+        let timestamp_ms = next_timestamp_ms();
+        let (value, _) = self.api.read_within_share(caller, Box::pin(subject.read(&self.api, token, None))).await?;
+        Ok((Arc::new(value), timestamp_ms))
     }
 }
 
@@ -262,7 +278,7 @@ impl<S: FollowedSubject> WatchTask<S> {
             () = self.follow() => {}
             () = self.permit.evicted() => {
                 self.watches.running.lock().remove(&self.key);
-                self.watches.lingering.invalidate(&self.key);
+                self.watches.lingering.subscribers.invalidate(&self.key);
                 self.publish(Err(ShareFull.into()));
             }
         }

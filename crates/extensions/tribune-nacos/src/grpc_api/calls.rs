@@ -21,8 +21,7 @@ use crate::json::{decode_bounded, decode_flat};
 use crate::names::{ConfigName, ServiceGroup};
 use crate::registry::InstanceAction;
 use crate::server::NacosServer;
-use crate::service_info::{HostList, HostSelection, next_timestamp_ms};
-use crate::watches::WatchSubscription;
+use crate::service_info::{HostSelection, next_timestamp_ms};
 
 /// The supported requests, each with the type of its response.
 const RESPONSE_TYPES: [(&str, &str); 12] = [
@@ -169,7 +168,8 @@ impl UnaryCall<'_> {
         } else {
             stream.unsubscribe(&subject);
         }
-        self.respond_with_hosts(&selection, services.subscribe(&selection.source, &self.caller).await?).await
+        let (hosts, timestamp_ms) = services.subscribe(&selection.source, &self.caller).await?.current().await?;
+        Ok(self.success(ServiceInfoField { service_info: hosts.select(&selection, timestamp_ms) }))
     }
 
     async fn query_service(&self) -> Result<Payload, Error> {
@@ -177,16 +177,8 @@ impl UnaryCall<'_> {
         let mut selection =
             HostSelection::new(&fields.service()?, &fields.service_name, &fields.group_name, text(&fields.cluster))?;
         selection.healthy_only = fields.healthy_only.unwrap_or(false);
-        self.respond_with_hosts(&selection, self.server.services.poll(&selection.source, &self.caller).await?).await
-    }
-
-    async fn respond_with_hosts(
-        &self,
-        selection: &HostSelection,
-        mut watch: WatchSubscription<HostList>,
-    ) -> Result<Payload, Error> {
-        let (hosts, timestamp_ms) = watch.current().await?;
-        Ok(self.success(ServiceInfoField { service_info: hosts.select(selection, timestamp_ms) }))
+        let (hosts, timestamp_ms) = self.server.services.read(&selection.source, &self.caller).await?;
+        Ok(self.success(ServiceInfoField { service_info: hosts.select(&selection, timestamp_ms) }))
     }
 
     async fn list_services(&self) -> Result<Payload, Error> {

@@ -174,7 +174,7 @@ impl NamingRequest<'_> {
 
     async fn list_instances(&self) -> Result<HttpResponse, Error> {
         let selection = self.selection(&self.service()?)?;
-        let (hosts, timestamp_ms) = self.server.services.poll(&selection.source, self.caller).await?.current().await?;
+        let (hosts, timestamp_ms) = self.server.services.read(&selection.source, self.caller).await?;
         let mut info = hosts.select(&selection, timestamp_ms);
         info.cache_millis = POLL_INTERVAL_MS;
         self.respond(&info)
