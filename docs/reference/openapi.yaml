@@ -50,6 +50,12 @@ paths:
             another datacenter is read from the local copy, and counts need `node:read` on all nodes.
           allowEmptyValue: true
           schema: {type: string}
+        - name: healthy-limit
+          in: query
+          description: >-
+            List only this many of the services whose instances all pass, and return a `ServiceDigest`. Cannot be
+            combined with `service`.
+          schema: {type: integer, minimum: 0}
         - $ref: "#/components/parameters/Index"
         - $ref: "#/components/parameters/Wait"
         - $ref: "#/components/parameters/Stale"
@@ -61,7 +67,10 @@ paths:
             X-Consul-Index: {$ref: "#/components/headers/Index"}
           content:
             application/json:
-              schema: {type: array, items: {$ref: "#/components/schemas/ServiceSummary"}}
+              schema:
+                oneOf:
+                  - {type: array, items: {$ref: "#/components/schemas/ServiceSummary"}}
+                  - {$ref: "#/components/schemas/ServiceDigest"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
@@ -1243,6 +1252,14 @@ components:
             When the service lost its last usable instance. Absent if it has one, or if all instances are in maintenance.
             A server that has restarted since reports when the last of the current instances became critical, if it knows.
         DownIndex: {type: integer, description: "The index of the write that began the outage, if the server knows it."}
+
+    ServiceDigest:
+      type: object
+      required: [Services, ServiceCount, InstanceCount]
+      properties:
+        Services: {type: array, items: {$ref: "#/components/schemas/ServiceSummary"}}
+        ServiceCount: {type: integer, description: "All services, listed or not."}
+        InstanceCount: {type: integer, description: The instances of all services.}
 
     ServicePresence:
       type: object

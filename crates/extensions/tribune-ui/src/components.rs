@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use maud::{Html, html};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
-use tribune_api::summary::{BriefService, MAINTENANCE, ServiceSummary};
+use tribune_api::summary::{MAINTENANCE, ServiceSummary};
 
 use crate::api::ApiFailure;
 use crate::page_request::PageRequest;
@@ -118,15 +118,9 @@ pub(crate) fn estimate_note(service: &ServiceSummary) -> Html {
     html! { @if is_estimate { " " span.muted title="The server did not see the outage begin" { "(estimated)" } } }
 }
 
-impl From<&BriefService<'_>> for StatusCounts {
-    fn from(&BriefService { passing, warning, critical, maintenance, .. }: &BriefService<'_>) -> Self {
-        Self { passing, warning, critical, maintenance }
-    }
-}
-
 impl StatusCounts {
-    pub(crate) fn of(service: &ServiceSummary) -> Self {
-        Self::from(&BriefService::from(service))
+    pub(crate) fn of(&ServiceSummary { passing, warning, critical, maintenance, .. }: &ServiceSummary) -> Self {
+        Self { passing, warning, critical, maintenance }
     }
 
     pub(crate) fn total(self) -> usize {
@@ -293,8 +287,12 @@ impl Pages {
     /// Returns the requested page of a list with `all` rows.
     pub(crate) fn of(request: &PageRequest, all: usize, lines: usize) -> Self {
         let last = all.saturating_sub(1) / lines;
-        let page = request.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1);
-        Self { page: page.saturating_sub(1).min(last), lines, all }
+        Self { page: (Self::requested(request) - 1).min(last), lines, all }
+    }
+
+    /// Returns the number of the requested page, which starts at 1.
+    pub(crate) fn requested(request: &PageRequest) -> usize {
+        request.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1).max(1)
     }
 
     pub(crate) fn range(&self) -> Range<usize> {

@@ -10,12 +10,13 @@ use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use tribune_api::federation::{DatacenterBody, DatacenterState, FederationBody};
-use tribune_api::summary::BriefService;
+use tribune_api::summary::ServiceDigest;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
 use crate::components::{Condition, StatusCounts, counted};
 use crate::freshness::DataFreshness;
 use crate::page_request::PageRequest;
+use crate::services;
 
 /// Interval at which a live page that shows problems or other datacenters is rendered again.
 const REFRESH_SECONDS: i64 = 10;
@@ -86,10 +87,15 @@ impl FederationState {
     }
 
     /// Reads the services of all members at once. A datacenter that is slow to respond delays this only briefly.
-    pub(crate) async fn count_services(&self, request: &PageRequest) -> Vec<DatacenterHealth<'_>> {
+    /// With a `healthy_limit`, the other healthy services are only counted.
+    pub(crate) async fn count_services(
+        &self,
+        request: &PageRequest,
+        healthy_limit: Option<usize>,
+    ) -> Vec<DatacenterHealth<'_>> {
         join_all(self.members().map(async |link| {
             let api = request.api_in(&link.name);
-            let services = count_services_in(&api).await;
+            let services = count_services_in(&api, healthy_limit).await;
             DatacenterHealth { link, services, own_freshness: self.own_freshness, is_own: !api.is_remote }
         }))
         .await
@@ -100,17 +106,16 @@ impl FederationState {
 /// the local servers, so the user's token stays here.
 pub(crate) async fn count_services_in(
     api: &ApiSession,
-) -> Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure> {
-    let response = api.read_optional(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await?;
-    let counts = |it: BriefService<'_>| (it.name.to_string(), StatusCounts::from(&it));
-    Ok(decode::<Vec<BriefService<'_>>>(&response)?.map(|all| all.into_iter().map(counts).collect()))
+    healthy_limit: Option<usize>,
+) -> Result<DecodedResponse<ServiceDigest>, ApiFailure> {
+    decode(&api.read_optional(services::target(healthy_limit).parameter("brief", "")).await?)
 }
 
 /// One datacenter with its services.
 #[derive(Debug)]
 pub(crate) struct DatacenterHealth<'a> {
     pub(crate) link: &'a DatacenterBody,
-    services: Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure>,
+    services: Result<DecodedResponse<ServiceDigest>, ApiFailure>,
     /// The freshness of the agent's own datacenter, through which all others are read.
     own_freshness: DataFreshness,
     /// Whether it is the agent's own. `link` does not show that if the state of the links is unknown.
@@ -118,9 +123,14 @@ pub(crate) struct DatacenterHealth<'a> {
 }
 
 impl DatacenterHealth<'_> {
-    /// Returns the services that are known, which may be cached.
-    pub(crate) fn services(&self) -> &[(String, StatusCounts)] {
-        self.services.as_ref().map_or(&[], |response| &response.value)
+    /// Returns the services that were read, which may be cached.
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&String, StatusCounts)> {
+        let services = self.services.iter().flat_map(|response| &response.value.services);
+        services.map(|service| (&service.name, StatusCounts::of(service)))
+    }
+
+    fn service_count(&self) -> usize {
+        self.services.as_ref().map_or(0, |response| response.value.service_count)
     }
 
     /// Returns the age of the services, if they are too old to pass as current.
@@ -153,7 +163,7 @@ impl DatacenterHealth<'_> {
             Some(outage) => Some(outage),
             None if self.is_loading() => Some("loading"),
             // Every datacenter has an instance. Without `node:read`, only the names of services are visible.
-            None if self.services().iter().all(|(_, counts)| counts.total() == 0) => Some("no access"),
+            None if self.services().all(|(_, counts)| counts.total() == 0) => Some("no access"),
             None => None,
         }
     }
@@ -171,7 +181,7 @@ impl DatacenterHealth<'_> {
 
     /// Returns the number of services in a condition.
     pub(crate) fn count(&self, condition: Condition) -> usize {
-        self.services().iter().filter(|(_, counts)| counts.condition() == condition).count()
+        self.services().filter(|(_, counts)| counts.condition() == condition).count()
     }
 
     /// Returns the worst of the servers and the services, or `None` if they are unknown. A datacenter that is cut off
@@ -180,7 +190,7 @@ impl DatacenterHealth<'_> {
         if self.link.is_cut_off() {
             return None;
         }
-        let worst = self.services().iter().map(|(_, counts)| counts.condition()).max();
+        let worst = self.services().map(|(_, counts)| counts.condition()).max();
         let services = if self.is_current() { worst } else { None };
         // Maintenance of a single instance says nothing about a datacenter.
         let services = services.map(|worst| if worst.is_failure() { worst } else { Condition::Passing });
@@ -195,7 +205,7 @@ impl DatacenterHealth<'_> {
         let servers_down = self.link.servers.saturating_sub(self.link.servers_alive);
         match (self.count(Condition::Critical), self.count(Condition::Warning)) {
             (0, 0) if servers_down > 0 => counted(servers_down, "server down", "servers down"),
-            (0, 0) => counted(self.services().len(), "service", "services"),
+            (0, 0) => counted(self.service_count(), "service", "services"),
             (0, degraded) => format!("{degraded} degraded"),
             (down, 0) => format!("{down} down"),
             (down, degraded) => format!("{down} down, {degraded} degraded"),

@@ -18,6 +18,7 @@ use crate::federation::{FederationState, count_services_in, two_round_trips};
 use crate::layout::{Content, LayoutContext, Tab};
 use crate::page_request::PageRequest;
 use crate::problems::with_commands;
+use crate::services;
 
 /// The time that another datacenter has to name its leader, in addition to two round trips, and the limit of that sum.
 /// After that, the age of its data decides.
@@ -80,7 +81,7 @@ impl DataFreshness {
             Ok(leader) if leader.value.is_empty() => Self::NoLeader,
             Ok(_) => Self::Current,
             // A server without a leader still answers the page's stale reads, so only the local copy shows an age.
-            Err(lookup) => match count_services_in(&api).await {
+            Err(lookup) => match count_services_in(&api, services::OVERVIEW_HEALTHY).await {
                 Ok(copy) => Self::Current.with_age(copy.age),
                 // A restricted datacenter may never ask for the leader, so the age of the page's own data decides.
                 Err(_) if lookup.status == StatusCode::FORBIDDEN => Self::Current,

@@ -224,14 +224,26 @@ pub(crate) async fn read_failing_checks(api: &ApiSession) -> Result<Vec<HealthCh
     Ok(checks)
 }
 
+const SINCE_ROUTE: &str = "/v1/tribune/since";
+
 /// The time of each failing check's last status change, keyed by node and check ID.
 #[derive(Debug, Default)]
 pub(crate) struct FailingSince(HashMap<(String, String), Timestamp>);
 
 impl FailingSince {
     pub(crate) async fn load(api: &ApiSession) -> Self {
-        let all: Vec<StatusSinceBody> = api.get_or_default(ApiTarget::new("/v1/tribune/since")).await;
-        Self(all.into_iter().filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect())
+        Self::read(api, ApiTarget::new(SINCE_ROUTE)).await
+    }
+
+    /// Reads the times of the checks on one node.
+    pub(crate) async fn of_node(api: &ApiSession, node: &str) -> Self {
+        Self::read(api, ApiTarget::new(SINCE_ROUTE).parameter("node", node)).await
+    }
+
+    async fn read(api: &ApiSession, path: ApiTarget) -> Self {
+        let all: Vec<StatusSinceBody> = api.get_or_default(path).await;
+        let failing = all.into_iter().filter(|it| it.status != "passing");
+        Self(failing.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect())
     }
 
     pub(crate) fn of(&self, check: &HealthCheck) -> Option<Timestamp> {

@@ -5,6 +5,8 @@ mod digest;
 mod entry;
 mod rollout;
 
+use std::collections::HashSet;
+
 use axum::response::Response;
 use http::StatusCode;
 use jiff::Timestamp;
@@ -79,6 +81,15 @@ impl PastChanges {
         let is_cut_off = self.older.is_some() || chosen.iter().any(|(name, _)| *name == "since");
         if is_cut_off && let Some(oldest) = self.oldest_time() {
             self.adjacent = AdjacentSteps::earlier(api, &self.changes, oldest, chosen).await;
+        }
+    }
+
+    /// Like [`Self::complete_deployments`], for only some services of an unfiltered page.
+    async fn complete_deployments_of(&mut self, api: &ApiSession, services: HashSet<&str>) {
+        if self.older.is_some()
+            && let Some(oldest) = self.oldest_time()
+        {
+            self.adjacent = AdjacentSteps::earlier_of(api, &self.changes, oldest, &services).await;
         }
     }
 

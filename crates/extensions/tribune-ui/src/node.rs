@@ -68,7 +68,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let instances = list.all();
     // This is for feature detection by programs. A reader would mistake it for the agent's version.
     node.meta.remove("consul-version");
-    let since = FailingSince::load(&request.api).await;
+    let since = FailingSince::of_node(&request.api, name).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
     let mut services: Vec<_> = list.shown().iter().map(|instance| instance.service.service.as_str()).collect();
     services.sort_unstable();

@@ -18,7 +18,7 @@ use maud::{Html, html};
 use tribune_api::diagnosis::{ClusterStatus, Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
-use tribune_api::summary::ServiceSummary;
+use tribune_api::summary::{ServiceDigest, ServiceSummary};
 
 use self::causes::{Causes, SERVERS, UnhealthyNode};
 use self::failover::ServiceFailovers;
@@ -109,17 +109,20 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let count_others = async {
-        if signals.federation.is_federated() { signals.federation.count_services(request).await } else { Vec::new() }
+        if !signals.federation.is_federated() {
+            return Vec::new();
+        }
+        signals.federation.count_services(request, services::OVERVIEW_HEALTHY).await
     };
     let ((mut problems, status), services, causes, changes, datacenters) = tokio::join!(
         problems::load(request, &signals.federation, freshness),
-        services::load(request, None),
+        services::load(request, None, services::OVERVIEW_HEALTHY),
         Causes::load(&request.api),
         HistoryDigest::load(&request.api),
         count_others
     );
     let services = services?;
-    if services.value.is_empty()
+    if services.value.service_count == 0
         && let Some(body) = layout::unreadable(request).await
     {
         return Ok(live(body, services.age));
@@ -140,7 +143,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         problems,
         denied,
         status,
-        services: services.value,
+        digest: services.value,
         causes,
         failovers: ServiceFailovers::default(),
         changes,
@@ -148,7 +151,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         federation,
         freshness,
     };
-    services::sort(&mut overview.services, "");
+    services::sort(&mut overview.digest.services, "");
     if matches!(freshness, DataFreshness::Current | DataFreshness::NoLeader) {
         overview.failovers = ServiceFailovers::load(request, federation, &overview.named_down_services()).await;
     }
@@ -177,7 +180,7 @@ struct OverviewData<'a> {
     /// The parts of the diagnosis that the user may not read.
     denied: Vec<Problem>,
     status: ClusterStatus,
-    services: Vec<ServiceSummary>,
+    digest: ServiceDigest,
     causes: Causes,
     failovers: ServiceFailovers,
     changes: Result<HistoryDigest, ApiFailure>,
@@ -194,13 +197,13 @@ impl OverviewData<'_> {
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
         // The servers' own service would only repeat the failure of a server.
-        let services = self.services.iter().filter(|it| !has_failed_server || it.name != SERVERS);
+        let services = self.digest.services.iter().filter(|it| !has_failed_server || it.name != SERVERS);
         let (unhealthy, others): (Vec<_>, Vec<_>) = services.partition(is_listed);
         let others_title = if unhealthy.is_empty() { "Services" } else { "Other services" };
         // A failed server needs a row only to name the services that ran on it.
         let nodes = self.causes.nodes.iter().filter(|it| !self.is_failed_server(it) || !it.affected.is_empty());
         let nodes: Vec<_> = nodes.collect();
-        let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
+        let instances = self.digest.instance_count;
         let changes = self.changes.as_ref().map_or_else(unavailable, |digest| digest.render(request));
         let title = if self.freshness.is_current() { "Unhealthy services and nodes" } else { "Last known failures" };
         let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
@@ -209,7 +212,7 @@ impl OverviewData<'_> {
             div.heading {
                 (headline::render(request, self, &unhealthy))
                 p.muted {
-                    a href=(request.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
+                    a href=(request.link(&["services"])) { (counted(self.digest.service_count, "service", "services")) }
                     @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (request.api.datacenter)
                 }
             }
@@ -220,8 +223,8 @@ impl OverviewData<'_> {
                         (panel(title, all_unhealthy, self.failures(request, &unhealthy, &nodes)))
                     }
                     @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(request))) }
-                    @if self.services.is_empty() { (services::nothing(request, 0)) }
-                    @if !others.is_empty() { (services::section(request, others_title, &others)) }
+                    @if self.digest.service_count == 0 { (services::nothing(request, 0)) }
+                    @if !others.is_empty() { (services::section(request, others_title, &others, self.digest.omitted())) }
                     (servers::section(request, &self.status))
                     @if !self.datacenters.is_empty() {
                         @let details = html! { a href=(request.link(&["datacenters"])) { "Details" } };
@@ -236,7 +239,7 @@ impl OverviewData<'_> {
     /// Returns the services that are down, and that have a row or are named in that of a node.
     fn named_down_services(&self) -> Vec<&str> {
         let is_down = |it: &&ServiceSummary| StatusCounts::of(it).condition() == Condition::Critical;
-        let with_row = self.services.iter().filter(is_down).filter(|it| self.causes.has_own_failure(it));
+        let with_row = self.digest.services.iter().filter(is_down).filter(|it| self.causes.has_own_failure(it));
         let mut names: BTreeSet<&str> = with_row.take(LISTED_MAX).map(|it| it.name.as_str()).collect();
         for node in &self.causes.nodes {
             names.extend(self.lost_with(node).into_iter().take(LOST_NAMED_MAX).map(|it| it.name.as_str()));
@@ -248,7 +251,11 @@ impl OverviewData<'_> {
 
     /// Returns the services that a node leaves without a healthy instance.
     fn lost_with(&self, node: &UnhealthyNode) -> Vec<&ServiceSummary> {
-        self.services.iter().filter(|it| it.passing + it.warning == 0 && node.affected.contains(&it.name)).collect()
+        self.digest
+            .services
+            .iter()
+            .filter(|it| it.passing + it.warning == 0 && node.affected.contains(&it.name))
+            .collect()
     }
 
     /// Returns whether a problem already reports that this node is down.

@@ -121,8 +121,8 @@ async fn send(request: &PageRequest, query: StatusQuery) -> Result<Box<RawValue>
     if query == StatusQuery::FEDERATION {
         target = target.parameter("no-wait", "");
     }
-    if query.is_brief() {
-        target = target.parameter("brief", "");
+    if let Some((name, value)) = query.parameter {
+        target = target.parameter(name, value);
     }
     if query.is_stale {
         target = target.parameter("stale", "");

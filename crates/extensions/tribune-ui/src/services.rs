@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use axum::response::Response;
 use maud::{Html, html};
-use tribune_api::summary::ServiceSummary;
+use tribune_api::summary::{DIGEST_PARAMETER, ServiceDigest, ServiceSummary};
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
@@ -19,6 +19,9 @@ use crate::permissions::HiddenEntries;
 
 /// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
+/// Number of healthy services that an overview reads. It is that of the first page, so that the cached response of
+/// either serves both in an outage.
+pub(crate) const OVERVIEW_HEALTHY: Option<usize> = Some(PAGE_LINES);
 /// Number of rows on the overview, which leaves room for the servers on the first screen.
 const SECTION_LINES: usize = 8;
 
@@ -27,35 +30,44 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     request.respond(content).await
 }
 
-/// Returns the services of the page's datacenter. If that is unreachable, returns whatever the agent has cached, which
-/// may be only names without instances.
+/// Returns the services of the page's datacenter, with at least `healthy_limit` of the healthy ones, or with all. If it
+/// is unreachable, returns whatever the agent has cached, which may be only names without instances.
 pub(crate) async fn load(
     request: &PageRequest,
     known: Option<&str>,
-) -> Result<DecodedResponse<Vec<ServiceSummary>>, ApiFailure> {
-    let failure = match request.api.follow(ApiTarget::new("/v1/tribune/services"), known, FOLLOW_WAIT).await {
+    healthy_limit: Option<usize>,
+) -> Result<DecodedResponse<ServiceDigest>, ApiFailure> {
+    let failure = match request.api.follow(target(healthy_limit), known, FOLLOW_WAIT).await {
         Err(failure) if request.api.is_remote && failure.status.is_server_error() => failure,
         response => return response,
     };
-    let summary = |(name, StatusCounts { passing, warning, critical, maintenance })| ServiceSummary {
-        name,
-        passing,
-        warning,
-        critical,
-        maintenance,
-        ..ServiceSummary::default()
-    };
-    Ok(count_services_in(&request.api).await.map_err(|_| failure)?.map(|all| all.into_iter().map(summary).collect()))
+    count_services_in(&request.api, healthy_limit).await.map_err(|_| failure)
+}
+
+/// Returns the request for the services, with `healthy_limit` of the healthy ones or with all.
+pub(crate) fn target(healthy_limit: Option<usize>) -> ApiTarget {
+    let all = ApiTarget::new("/v1/tribune/services");
+    match healthy_limit {
+        Some(limit) => all.parameter(DIGEST_PARAMETER, &limit.to_string()),
+        None => all,
+    }
+}
+
+/// Returns how many healthy services the requested page can show, or `None` if any of them may be on it.
+fn healthy_limit(request: &PageRequest) -> Option<usize> {
+    let is_by_severity = request.query.get_non_empty("sort").is_none() && search_term(request).is_empty();
+    let shows_only_healthy = request.query.get("status") == Some(Condition::Passing.name());
+    (is_by_severity && !shows_only_healthy).then(|| Pages::requested(request).saturating_mul(PAGE_LINES))
 }
 
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
-    let response = load(request, request.known.as_deref()).await?;
+    let response = load(request, request.known.as_deref(), healthy_limit(request)).await?;
     if let Some(unchanged) = request.unchanged(response.index, response.age).await {
         return Ok(unchanged);
     }
 
     let rates = clients::rates(&request.api).await;
-    let all = response.value.len();
+    let all = response.value.service_count;
     if all == 0
         && let Some(body) = layout::unreadable(request).await
     {
@@ -63,17 +75,22 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let hidden = HiddenEntries::find(request, response.is_filtered, &["service", "node"]).await;
-    let mut services = response.value;
+    let status = request.query.get("status").unwrap_or_default();
+    let omitted = if status.is_empty() { response.value.omitted() } else { 0 };
+    let mut services = response.value.services;
     let search_term = search_term(request);
-    services.retain(|service| is_selected(service, &search_term, request.query.get("status").unwrap_or_default()));
+    services.retain(|service| is_selected(service, &search_term, status));
     sort(&mut services, request.query.get("sort").unwrap_or_default());
-    let pages = Pages::of(request, services.len(), PAGE_LINES);
+    let selected = services.len() + omitted;
+    let pages = Pages::of(request, selected, PAGE_LINES);
+    // Another datacenter may have sent fewer services than it has counted.
+    let shown = services.get(pages.range()).unwrap_or_default();
 
     let body = html! {
         div.heading {
             h1 { "Services" }
             p.muted {
-                @if services.len() < all { (grouped(services.len())) " of " }
+                @if selected < all { (grouped(selected)) " of " }
                 (hidden.count(all, "service", "services"))
             }
         }
@@ -82,7 +99,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         @if services.is_empty() {
             (nothing(request, all))
         } @else {
-            section.panel { (table(request, &services[pages.range()], &rates)) }
+            section.panel { (table(request, shown, &rates)) }
             (pages.links(request))
         }
     };
@@ -164,8 +181,9 @@ pub(crate) fn nothing(request: &PageRequest, all: usize) -> Html {
     }
 }
 
-/// Renders the first few of `services` for the overview.
-pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSummary]) -> Html {
+/// Renders the first few of `services` for the overview. `omitted` is the number of further ones.
+pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSummary], omitted: usize) -> Html {
+    let more = services.len().saturating_sub(SECTION_LINES).saturating_add(omitted);
     let all = request.link(&["services"]);
     let body = html! {
         table.list {
@@ -174,8 +192,8 @@ pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSu
                 tr data-key={ "service " (service.name) } { (name_and_counts(request, service)) td.wide.fill { (tag_list(&service.tags)) } }
             } }
         }
-        @if services.len() > SECTION_LINES {
-            p.note { a href=(all) { (counted(services.len() - SECTION_LINES, "more service", "more services")) } }
+        @if more > 0 {
+            p.note { a href=(all) { (counted(more, "more service", "more services")) } }
         }
     };
     panel(title, html! { a href=(all) { "View all" } }, body)

@@ -19,7 +19,11 @@ pub fn peers() -> ApiQuery<Vec<String>> {
 /// Reads some of the facts from which a datacenter is [diagnosed](tribune_api::diagnosis).
 pub fn facts(facts: StatusQuery) -> ApiQuery<Box<RawValue>> {
     let segments: Vec<&str> = facts.path.split('/').collect();
-    let mut query = ApiQuery::new(ApiRequest::get(&segments).with_optional("brief", facts.is_brief().then_some("")));
+    let mut request = ApiRequest::get(&segments);
+    if let Some((name, value)) = facts.parameter {
+        request = request.with_parameter(name, value);
+    }
+    let mut query = ApiQuery::new(request);
     if let Some(filter) = facts.filter() {
         query = query.filter(filter);
     }

@@ -41,13 +41,15 @@ pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_
     is_stale && is_copied && !query.has_flag("cached") && fits_remote_cache(route, query)
 }
 
-/// The cache has no coordinates and no configuration entries, and its list of services has only names and tags.
+/// The cache has no coordinates and no configuration entries. Its list of services has only names and tags, and its list
+/// of nodes has no checks.
 fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.get("node-meta").is_some();
     if route.kind == RouteKind::ServiceList && selects_instances() {
         return false;
     }
     !query.has_flag("consistent")
+        && !query.has_flag("unmonitored")
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
         && query.sameness_group().is_none()
 }

@@ -1,11 +1,17 @@
 //! One-line summaries of services, instances and nodes, for overviews.
 
 use std::borrow::Cow;
+use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The status of a node or instance that an operator has taken out of service.
 pub const MAINTENANCE: &str = "maintenance";
+
+/// The parameter with which `/v1/tribune/services` returns a [`ServiceDigest`]: the number of healthy services to list.
+pub const DIGEST_PARAMETER: &str = "healthy-limit";
 
 /// A service in the body of `/v1/tribune/services`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +49,11 @@ impl ServiceSummary {
         self.passing + self.warning + self.critical + self.maintenance
     }
 
+    /// Returns whether it has instances, all of which are passing.
+    pub fn is_healthy(&self) -> bool {
+        self.passing > 0 && self.passing == self.instances()
+    }
+
     /// Returns whether an instance has failed and none is usable.
     pub fn is_down(&self) -> bool {
         self.critical > 0 && self.passing + self.warning == 0
@@ -51,6 +62,72 @@ impl ServiceSummary {
     /// Returns the time since which the service is down, or else since which it is degraded or in maintenance.
     pub fn status_since(&self) -> Option<&str> {
         if self.is_down() { self.down_since.as_deref() } else { self.since.as_deref() }
+    }
+}
+
+/// The body of `/v1/tribune/services?healthy-limit`. It can also be read from the plain list.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", rename_all = "PascalCase")]
+pub struct ServiceDigest {
+    /// All services that are not [healthy](ServiceSummary::is_healthy), and the first of the others, in name order.
+    pub services: Vec<ServiceSummary>,
+    /// Number of services, including those that are not listed.
+    pub service_count: usize,
+    /// Number of instances of all those services.
+    pub instance_count: usize,
+}
+
+impl ServiceDigest {
+    /// Counts all services, and keeps at most `healthy_limit` of the healthy ones.
+    pub fn new(all: impl IntoIterator<Item = ServiceSummary>, healthy_limit: usize) -> Self {
+        let mut digest = Self::default();
+        let mut healthy = 0;
+        for service in all {
+            digest.service_count += 1;
+            digest.instance_count = digest.instance_count.saturating_add(service.instances());
+            healthy += usize::from(service.is_healthy());
+            if !service.is_healthy() || healthy <= healthy_limit {
+                digest.services.push(service);
+            }
+        }
+        digest
+    }
+
+    /// Returns the number of services that are not listed, all of which are healthy.
+    pub fn omitted(&self) -> usize {
+        self.service_count.saturating_sub(self.services.len())
+    }
+}
+
+impl Serialize for ServiceDigest {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, output)
+    }
+}
+
+impl<'de> Deserialize<'de> for ServiceDigest {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_any(ServiceDigestVisitor)
+    }
+}
+
+struct ServiceDigestVisitor;
+
+impl<'de> Visitor<'de> for ServiceDigestVisitor {
+    type Value = ServiceDigest;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a digest or a list of services")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<ServiceDigest, A::Error> {
+        ServiceDigest::deserialize(MapAccessDeserializer::new(fields))
+    }
+
+    /// The response to a request without the parameter, and that of version 0.1, which ignores it.
+    fn visit_seq<A: SeqAccess<'de>>(self, services: A) -> Result<ServiceDigest, A::Error> {
+        let all = Vec::<ServiceSummary>::deserialize(SeqAccessDeserializer::new(services))?;
+        Ok(ServiceDigest::new(all, usize::MAX))
     }
 }
 

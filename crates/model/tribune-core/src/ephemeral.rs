@@ -93,12 +93,10 @@ fn reports_failed_agent(check: &Versioned<Check>) -> bool {
 
 /// Returns whether the instance is registered with a live agent.
 fn has_moved(catalog: View<'_>, instance: &ServiceInstance) -> bool {
-    let mut copies = catalog.nodes().filter_map(|node| node.instance(instance.id.as_str()));
-    copies.any(|copy| {
+    let id = instance.id.folded();
+    catalog.instances(instance.name.as_str()).any(|copy| {
         let other = &copy.service.value;
-        other.name.folded() == instance.name.folded()
-            && !has_departed(other)
-            && !copy.node_checks().any(reports_failed_agent)
+        other.id.folded() == id && !has_departed(other) && !copy.node_checks().any(reports_failed_agent)
     })
 }
 

@@ -280,6 +280,23 @@ impl Filter {
     pub fn matches<T: Filterable>(&self, record: &T) -> bool {
         self.0.evaluate(record)
     }
+
+    /// Returns the paths of string fields with the values that every matching record has, so that an index can narrow
+    /// the search. It need not return all of them.
+    pub fn required_texts(&self) -> Vec<(&[SmolStr], &str)> {
+        let mut required = Vec::new();
+        let mut pending = vec![&self.0];
+        while let Some(term) = pending.pop() {
+            match term {
+                CompiledExpression::All(terms) => pending.extend(terms),
+                CompiledExpression::Match { path, operator: CompiledOperator::Text(value), negated: false } => {
+                    required.push((&**path, value.as_str()));
+                }
+                CompiledExpression::Match { .. } | CompiledExpression::Any(_) | CompiledExpression::Not(_) => {}
+            }
+        }
+        required
+    }
 }
 
 fn compile_expression(

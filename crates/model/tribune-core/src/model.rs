@@ -217,12 +217,12 @@ impl ServiceInstance {
         self.named_ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
     }
 
-    /// Returns whether mesh clients reach `service` through this instance, as either its proxy or a Connect-native
-    /// instance.
-    pub fn serves_in_mesh(&self, service: &FoldedName) -> bool {
+    /// Returns the service for which mesh clients connect to this instance: that of a proxy, or its own if it is
+    /// mesh-native.
+    pub fn mesh_destination(&self) -> Option<FoldedName> {
         match &self.mesh {
-            Some(role) if role.kind == CONNECT_PROXY => FoldedName::new(&role.destination) == *service,
-            _ => self.connect_native && self.name.folded() == *service,
+            Some(role) if role.kind == CONNECT_PROXY => Some(FoldedName::new(&role.destination)),
+            _ => self.connect_native.then(|| self.name.folded()),
         }
     }
 }

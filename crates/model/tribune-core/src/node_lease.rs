@@ -13,7 +13,7 @@ use crate::command::Command;
 use crate::duration::GoDuration;
 use crate::ids::{CheckId, FoldedName, Index, NodeName};
 use crate::model::{Check, HealthStatus, Node, Versioned};
-use crate::state::{LIVENESS_CHECK, NodeView, View};
+use crate::state::{LIVENESS_CHECK, NodeClass, NodeView, View};
 use crate::txn::{CatalogOp, NodeReference, Transaction, TxnOp};
 
 /// The node metadata that holds the TTL. A registration that replaces the metadata ends the lease.
@@ -47,6 +47,11 @@ pub fn lease_ttl(node: NodeView<'_>) -> Option<Duration> {
     ttl.to_positive_duration().filter(|ttl| LEASE_TTLS.contains(ttl) && node.check(LIVENESS_CHECK).is_none())
 }
 
+/// Returns the nodes that have a lease, with its TTL.
+pub fn leased_nodes(view: View<'_>) -> impl Iterator<Item = (&Versioned<Node>, Duration)> {
+    view.nodes_in(&[NodeClass::Leased]).into_iter().filter_map(|node| Some((node.node(), lease_ttl(node)?)))
+}
+
 /// Returns the command that sets or removes the lease of a node, unless the node has changed since it was read.
 pub fn set_lease_command(node: &Versioned<Node>, ttl: Option<Duration>) -> Command {
     let others = node.value.meta.iter().filter(|(key, _)| *key != LEASE_TTL_KEY);
@@ -60,7 +65,7 @@ impl NodeLeaseTimers {
     /// Starts timers for new and changed leases, and drops those of removed ones.
     pub fn follow_state(&mut self, view: View<'_>, now: Duration) {
         let mut known = std::mem::take(&mut self.0);
-        for (node, ttl) in view.nodes().filter_map(|node| Some((node.node(), lease_ttl(node)?))) {
+        for (node, ttl) in leased_nodes(view) {
             let key = node.value.name.folded();
             let name = node.value.name.clone();
             let modified = node.modified;

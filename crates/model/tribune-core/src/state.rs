@@ -8,6 +8,7 @@ mod acl;
 mod address_index;
 mod autopilot;
 mod catalog;
+mod catalog_index;
 mod change_journal;
 mod change_recorder;
 mod changed_names;
@@ -65,6 +66,7 @@ pub use acl::{
 };
 pub use catalog::LIVENESS_CHECK;
 pub use changed_names::{CatalogPosition, ChangedNames};
+pub use catalog_index::{CatalogCounts, CheckClass, NodeClass};
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
 pub use kv::ChangedKey;
@@ -81,6 +83,7 @@ pub use view::{CheckView, InstanceView, NodeView, ServiceView, View};
 
 use address_index::AddressIndex;
 use catalog::StateChange;
+use catalog_index::CatalogIndex;
 use change_journal::ChangeJournal;
 use change_recorder::ChangeRecorder;
 use kv::KvTable;
@@ -99,6 +102,7 @@ pub struct State {
     node_ids: PersistentMap<FoldedName, FoldedName>,
     departed_nodes: PersistentMap<FoldedName, DepartedNode>,
     addresses: AddressIndex,
+    catalog_index: CatalogIndex,
     services: PersistentMap<FoldedName, Arc<ServiceRow>>,
     topics: TopicIndexes,
     journal: ChangeJournal,

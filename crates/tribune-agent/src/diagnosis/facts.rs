@@ -14,10 +14,9 @@ use tribune_api::invitation::{EnrolledHostBody, InvitationBody};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
 use tribune_api::summary::ServiceSummary;
-use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
-use tribune_core::node_lease::lease_ttl;
-use tribune_core::state::{CheckView, LIVENESS_CHECK, NodeView, ServiceOutline};
-use tribune_core::{Authority, DatacenterName, HealthStatus, Index, NodeName};
+use tribune_core::node_lease::leased_nodes;
+use tribune_core::state::{CheckClass, CheckView, NodeClass, ServiceOutline};
+use tribune_core::{Authority, DatacenterName, NodeName};
 use tribune_http::{AgentOperations, ServerOperations};
 use tribune_raft::Replica;
 
@@ -67,13 +66,12 @@ impl FactReader {
         }
 
         let view = state.view(&Authority::Unrestricted);
-        let critical = view.checks().filter(|it| it.check.value.status == HealthStatus::Critical);
-        let kept = view.checks().filter(|it| it.check.value.kind == KEPT_KIND);
+        let critical = view.checks_in(CheckClass::Critical).into_iter();
+        let kept = view.checks_in(CheckClass::Kept).into_iter();
         responses.members = self.agent.list_members(false);
         responses.critical = Some(critical.map(describe_check).collect());
         responses.kept = Some(kept.map(describe_check).collect());
-        let services = state.summaries_after(Index(0), |_| true).unwrap_or_default().changed;
-        responses.services = services.iter().map(describe_service).collect();
+        responses.services = state.failing_outlines().iter().map(describe_service).collect();
         let Some(report) = report else { return responses };
 
         let gossip_key = self.server.gossip_key_stage();
@@ -83,8 +81,9 @@ impl FactReader {
         responses.hosts =
             Some(state.acl().hosts().map(|host| EnrolledHostBody::new(host, state.acl(), view)).collect());
         responses.invitations = Some(state.acl().invitations().map(|it| InvitationBody::new(it, now)).collect());
-        responses.unmonitored = view.nodes().filter(is_unmonitored).map(|node| node.name().to_string()).collect();
-        if view.nodes().any(|node| lease_ttl(node).is_some()) {
+        responses.unmonitored =
+            view.nodes_in(&[NodeClass::Unmonitored]).iter().map(|node| node.name().to_string()).collect();
+        if leased_nodes(view).next().is_some() {
             responses.leases = list_leases(replica).await.unwrap_or_default();
         }
         responses
@@ -107,10 +106,6 @@ fn describe_service(service: &ServiceOutline) -> ServiceSummary {
     let [passing, warning, critical, maintenance] = <[u32; 4]>::from(service.counts).map(|count| count as usize);
     let name = service.name.to_string();
     ServiceSummary { name, passing, warning, critical, maintenance, ..ServiceSummary::default() }
-}
-
-fn is_unmonitored(node: &NodeView<'_>) -> bool {
-    node.check(LIVENESS_CHECK).is_none() && node.node().value.meta.iter().any(|(key, _)| key.as_str() == AGENT_META_KEY)
 }
 
 async fn list_leases(replica: &Replica) -> Option<Vec<NodeLeaseBody>> {

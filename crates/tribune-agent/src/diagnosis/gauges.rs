@@ -78,11 +78,10 @@ impl GaugeReader {
         let state = server.replica.state();
         let everything = tribune_core::Authority::unrestricted();
         let view = state.view(&everything);
-        metrics::gauge!("state.nodes").set(view.nodes().count() as f64);
-        metrics::gauge!("state.services").set(view.services().count() as f64);
-
-        let instances: usize = view.services().map(|service| service.instance_count()).sum();
-        metrics::gauge!("state.service_instances").set(instances as f64);
+        let counts = state.catalog_counts();
+        metrics::gauge!("state.nodes").set(counts.nodes as f64);
+        metrics::gauge!("state.services").set(counts.services as f64);
+        metrics::gauge!("state.service_instances").set(counts.instances as f64);
         metrics::gauge!("state.kv_entries").set(state.key_count() as f64);
         let cluster = server.replica.cluster();
         metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);

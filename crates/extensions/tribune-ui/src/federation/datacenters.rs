@@ -15,10 +15,11 @@ use crate::freshness::DataFreshness;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::problems;
+use crate::services;
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let federation = FederationState::load(&request).await;
-    let datacenters = federation.count_services(&request).await;
+    let datacenters = federation.count_services(&request, services::OVERVIEW_HEALTHY).await;
     let removed = federation.body.datacenters.iter().filter(|it| it.removed);
 
     let body = html! {

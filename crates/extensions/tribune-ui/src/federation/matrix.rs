@@ -51,7 +51,7 @@ struct MatrixColumn<'a> {
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let federation = FederationState::load(&request).await;
-    let datacenters = federation.count_services(&request).await;
+    let datacenters = federation.count_services(&request, None).await;
     let columns: Vec<_> =
         datacenters.iter().map(|health| MatrixColumn { health, is_current: health.is_current() }).collect();
     let all = rows(&columns);
@@ -107,7 +107,7 @@ fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
                 rows.len() - 1
             });
             let row: &mut MatrixRow<'_> = &mut rows[position];
-            row.cells[at] = Some(*counts);
+            row.cells[at] = Some(counts);
             let rank =
                 [Condition::Critical, Condition::Warning, Condition::Maintenance].map(|it| it == counts.condition());
             row.severity.iter_mut().zip(rank).for_each(|(count, is)| *count += usize::from(is && column.is_current));

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 
 use super::rollout::{self, HistoryLine, are_close, is_startup, is_step};
@@ -62,6 +63,27 @@ impl AdjacentSteps {
             open.retain_close_to(Some(known_since));
         }
         found.loose_ends.extend(open.into_cursors());
+        found
+    }
+
+    /// Like [`Self::earlier`], for only some services among unfiltered changes. Other deployments may have more steps.
+    pub(super) async fn earlier_of(
+        api: &ApiSession,
+        changes: &[ChangeEntry],
+        known_since: Timestamp,
+        services: &HashSet<&str>,
+    ) -> Self {
+        let mut others = OpenDeployments::at_start(changes, Some(known_since));
+        let wanted: Vec<_> = others.0.extract_if(|service, _| services.contains(service.as_str())).collect();
+        let reads = wanted.into_iter().map(|(service, outermost)| async move {
+            Self::earlier(api, &[outermost], known_since, &[("service", &service)]).await
+        });
+        let mut found = Self { loose_ends: others.into_cursors().collect(), ..Self::default() };
+        for steps in join_all(reads).await {
+            found.earlier.extend(steps.earlier);
+            found.loose_ends.extend(steps.loose_ends);
+        }
+        found.earlier.sort_by_key(|step| std::cmp::Reverse(step.index));
         found
     }
 

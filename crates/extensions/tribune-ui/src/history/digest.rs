@@ -44,7 +44,9 @@ impl HistoryDigest {
         {
             page.changes.extend(rare.changes);
         }
-        page.complete_deployments(api, &[]).await;
+        // After a mass registration, reading on for every service would take thousands of changes for a few lines.
+        let listed = Self::select(page.lines()).listed;
+        page.complete_deployments_of(api, listed.iter().map(|line| line.newest().service.as_str()).collect()).await;
         Ok(Self { is_truncated: page.older.is_some(), ..Self::select(page.lines()) })
     }
 

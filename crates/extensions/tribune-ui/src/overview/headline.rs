@@ -31,7 +31,8 @@ pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealt
     }
     problems.extend(of_federation(request, overview));
     problems.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
-    let is_unknown = overview.services.is_empty() || overview.services.iter().any(|service| service.instances() == 0);
+    let services = &overview.digest.services;
+    let is_unknown = services.is_empty() || services.iter().any(|service| service.instances() == 0);
     let remarks = remarks(overview);
     // The token may not be allowed to read all services.
     let healthy =

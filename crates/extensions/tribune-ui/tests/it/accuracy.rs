@@ -109,8 +109,10 @@ async fn pages_about_all_datacenters_read_only_the_local_copy() {
     }
     let requests = site.requests.lock().unwrap();
     let mut remote: Vec<_> = requests.iter().map(|it| it.1.as_str()).filter(|path| path.contains("dc=dc2")).collect();
+    remote.sort_unstable();
     remote.dedup();
-    assert_eq!(remote, ["/v1/tribune/services?brief&stale&cached&dc=dc2&withhold-token"]);
+    let copy = |limit| format!("/v1/tribune/services?{limit}brief&stale&cached&dc=dc2&withhold-token");
+    assert_eq!(remote, [copy(""), copy("healthy-limit=100&")]);
 }
 
 #[tokio::test]

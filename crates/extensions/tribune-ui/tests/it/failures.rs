@@ -147,13 +147,34 @@ async fn a_deployment_is_counted_back_to_its_first_step() {
         ("/v1/tribune/history?reverse&limit=100&kind=check", || json!({})),
         // The last of these belongs to an earlier deployment.
         (
-            "/v1/tribune/history?reverse&limit=1000&kind=instance&before=9.0",
+            "/v1/tribune/history?reverse&limit=1000&kind=instance&service=web&before=9.0",
             || json!({"Changes": [registration(9, 1), registration(8, 2), registration(7, 3), registration(6, 9)]}),
         ),
         NEWEST_STEPS,
     ];
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.contains("web : 4 instances registered") && !text.contains("web-6"), "{text}");
+}
+
+#[tokio::test]
+async fn the_overview_completes_only_the_deployments_that_it_lists() {
+    fn mass_registration() -> Value {
+        let of_own_service = |index| {
+            let mut change = registration(index, 1);
+            change["Service"] = json!(format!("s{index}"));
+            change
+        };
+        json!({"Older": "9.0", "Changes": (10..510).rev().map(of_own_service).collect::<Vec<_>>()})
+    }
+    let site = Site::over(&[
+        ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
+        ("/v1/tribune/history?reverse&limit=500", mass_registration),
+        ("/v1/tribune/history", || json!({})),
+    ]);
+    site.get("/ui/dc1").await;
+    let requests = site.requests.lock().unwrap();
+    let reads: Vec<_> = requests.iter().filter(|(_, path, ..)| path.contains("kind=instance&")).collect();
+    assert!(reads.len() == 12 && reads.iter().all(|(_, path, ..)| path.contains("&service=s")), "{reads:?}");
 }
 
 #[tokio::test]

@@ -80,7 +80,10 @@ impl Site {
             let method = request.method().to_string();
             let path = request.uri().to_string();
             let body = String::from_utf8(request.body().to_vec()).unwrap();
-            let found = responses.iter().chain(NO_PROBLEMS).find(|(begins, _)| path.starts_with(begins));
+            // A stub may ignore this parameter, as a server of version 0.1 does.
+            let plain = path.replace("healthy-limit=100&", "");
+            let is_requested = |begins: &str| path.starts_with(begins) || plain.starts_with(begins);
+            let found = responses.iter().chain(NO_PROBLEMS).find(|(begins, _)| is_requested(begins));
             notes.lock().unwrap().push((method, path, token, body));
             let response = stub_response(&found.map_or(json!(404), |(_, respond)| respond()));
             // Nothing ever happens, and the datacenter `silent` never responds.
@@ -440,7 +443,7 @@ async fn unchanged_page_is_not_sent_again() {
     assert_eq!(first.headers["x-tribune-version"], "7");
     let again = site.send(Request::get("/ui/dc1/services").header("x-tribune-version", "7"), "").await;
     assert_eq!((again.status, again.text.as_str()), (StatusCode::NO_CONTENT, ""));
-    assert!(site.has_requested("GET /v1/tribune/services?index=7&wait="));
+    assert!(site.has_requested("GET /v1/tribune/services?healthy-limit=100&index=7&wait="));
 }
 
 /// Returns the visible text of the main element.

@@ -207,3 +207,30 @@ async fn a_long_list_of_checks_is_awaited() {
     let text = read_text(&site.get("/ui/dc1").await);
     assert!(text.starts_with("All visible services are healthy"), "{text}");
 }
+
+#[tokio::test]
+async fn services_that_a_digest_omits_are_counted() {
+    fn digest(healthy: usize) -> Value {
+        let mut services: Vec<_> = (0..healthy).map(|at| json!({"Name": format!("s{at:03}"), "Passing": 3})).collect();
+        services.push(json!({"Name": "web", "Critical": 3}));
+        json!({"Services": services, "ServiceCount": 900, "InstanceCount": 2700})
+    }
+    let site = Site::over(&[
+        LEADER,
+        ("/v1/tribune/services?healthy-limit=100&", || digest(100)),
+        ("/v1/tribune/services?healthy-limit=200&", || digest(200)),
+        ("/v1/tribune/services?stale", || json!([{"Name": "s777", "Passing": 3}])),
+    ]);
+    for (page, expected) in [
+        ("", &["web is down", "900 services with 2,700 instances", "891 more services"][..]),
+        ("/services", &["900 services", "web 0 of 3", "s098", "1 to 100 of 900"]),
+        ("/services?page=2", &["s099", "s198", "101 to 200 of 900"]),
+        ("/services?status=unhealthy", &["1 of 900 services"]),
+        ("/services?filter=777", &["s777"]),
+        ("/services?sort=instances", &["s777"]),
+        ("/services?status=passing", &["s777"]),
+    ] {
+        let text = read_text(&site.get(&format!("/ui/dc1{page}")).await);
+        assert!(expected.iter().all(|part| text.contains(part)), "{page}: {text}");
+    }
+}

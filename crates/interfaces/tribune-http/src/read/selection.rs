@@ -6,7 +6,7 @@ use tribune_api::read_scope::HIDDEN_SERVICE_PARAMETER;
 use tribune_core::coordinate::sort_by_distance;
 use tribune_core::filter::{Filter, Filterable};
 use tribune_core::prepared_query::NEAR_AGENT;
-use tribune_core::state::{InstanceView, View};
+use tribune_core::state::{InstanceView, NodeClass, View};
 use tribune_core::{FoldedName, HealthStatus, Node, NodeName, Topic};
 
 use crate::read::cacheable_query::{CacheableQuery, NeededAccess, WakeCondition};
@@ -78,9 +78,7 @@ impl ListSelection {
         name: &'a FoldedName,
     ) -> impl Iterator<Item = InstanceView<'a>> {
         let own = (!self.in_mesh).then(|| view.instances(name.as_str()));
-        // Proxies are registered under their own service names.
-        let all = self.in_mesh.then(|| view.services().flat_map(move |it| view.instances(it.name().as_str())));
-        let in_mesh = all.into_iter().flatten().filter(|it| it.service.value.serves_in_mesh(name));
+        let in_mesh = if self.in_mesh { view.mesh_instances(name) } else { Vec::new() };
         own.into_iter().flatten().chain(in_mesh).filter(|instance| self.matches_instance(instance))
     }
 
@@ -140,6 +138,11 @@ impl ListSelection {
         if is_partial && !self.in_mesh { WakeCondition::SubjectChange } else { WakeCondition::BodyChange }
     }
 
+    /// Returns the classes that a node must be in to be selected.
+    pub(crate) fn node_classes(&self) -> Vec<NodeClass<'_>> {
+        self.node_meta.iter().map(|(key, value)| NodeClass::Meta(key, value)).collect()
+    }
+
     /// Returns whether a node is selected.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
         self.node_meta.iter().all(|(key, value)| node.meta.get(key).is_some_and(|held| held == value))
@@ -187,6 +190,25 @@ impl CompiledFilter {
 
     pub(crate) fn matches<T: Filterable>(&self, item: &T) -> bool {
         self.0.as_ref().is_none_or(|filter| filter.matches(item))
+    }
+
+    /// Returns a value that every matching entry has in a string field, if the filter demands one.
+    pub(crate) fn required_text(&self, field: &str) -> Option<&str> {
+        let mut required = self.0.iter().flat_map(Filter::required_texts);
+        required.find(|(path, _)| matches!(path, [name] if name == field)).map(|(_, value)| value)
+    }
+
+    /// Returns classes that the node of every matching entry is in. `meta_field` is the field with its metadata.
+    pub(crate) fn node_classes(&self, meta_field: &str) -> Vec<NodeClass<'_>> {
+        let mut classes = Vec::new();
+        for (path, value) in self.0.iter().flat_map(Filter::required_texts) {
+            if let [field, key] = path
+                && field == meta_field
+            {
+                classes.push(NodeClass::Meta(key, value));
+            }
+        }
+        classes
     }
 }
 

@@ -2,18 +2,49 @@
 
 use std::time::SystemTime;
 
-use tribune_api::summary::ServiceSummary;
+use tribune_api::summary::{ServiceDigest, ServiceSummary};
 use tribune_api::timestamp::{format_rfc3339, format_rfc3339_millis};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::check::is_maintenance_check;
-use tribune_core::state::{InstanceView, ServiceView, View};
+use tribune_core::state::{CatalogCounts, InstanceView, ServiceView, View};
 use tribune_core::{Authority, Check, FoldedName, HealthStatus, NodeName, Timestamp, Versioned};
 use tribune_history::{History, StatusSince};
 
+/// Summarizes all services that are not healthy, and the first `healthy_limit` of the others. If the caller may read the
+/// whole catalog, this visits only the listed services, and only the instances of the failing ones.
+pub(crate) fn summarize_services(view: View<'_>, healthy_limit: usize, history: &History) -> ServiceDigest {
+    let summarize = |service: ServiceView<'_>| summarize_service(view, &service, history);
+    if !view.authority().may_read_whole_catalog() {
+        return ServiceDigest::new(view.services().map(summarize), healthy_limit);
+    }
+
+    let mut failing = view.state().failing_services();
+    let mut services = Vec::new();
+    let mut healthy = 0;
+    for service in view.services_with_instances() {
+        if healthy == healthy_limit {
+            break;
+        }
+        if failing.remove(&service.name().folded()) {
+            services.push(summarize(service));
+        } else {
+            healthy += 1;
+            services.push(ServiceSummary { passing: service.instance_count(), ..without_instances(&service) });
+        }
+    }
+    services.extend(failing.iter().filter_map(|name| view.service(name.as_str())).map(summarize));
+    let CatalogCounts { services: service_count, instances: instance_count, .. } = view.state().catalog_counts();
+    ServiceDigest { services, service_count, instance_count }
+}
+
+fn without_instances(service: &ServiceView<'_>) -> ServiceSummary {
+    let tags = service.tags().map(ToString::to_string).collect();
+    ServiceSummary { name: service.name().to_string(), tags, ..ServiceSummary::default() }
+}
+
 /// Counts the instances of a service by status.
 pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, history: &History) -> ServiceSummary {
-    let tags = service.tags().map(ToString::to_string).collect();
-    let mut summary = ServiceSummary { name: service.name().to_string(), tags, ..ServiceSummary::default() };
+    let mut summary = without_instances(service);
     let mut failing = None;
     let mut planned = None;
     for instance in view.instances(service.name().as_str()) {

@@ -9,7 +9,7 @@ use tribune_api::convert::require_single_target;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
-use tribune_core::state::{NodeView, View};
+use tribune_core::state::{NodeClass, NodeView, View};
 use tribune_core::{Command, FoldedName, Topic};
 
 use super::federated_instances::{InstanceForm, list_federated_instances};
@@ -84,15 +84,22 @@ async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> R
 async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
     let selection = ListSelection::new(&read).with_near(&read);
     let addresses = read.query.addresses();
-    let query = selection.to_query("/v1/catalog/nodes", "", Topic::Nodes);
+    let mut query = selection.to_query("/v1/catalog/nodes", "", Topic::Nodes);
     if let Ok(Some(FederatedScope::Cached(datacenter))) = FederatedScope::of(&read) {
         return list_stale_nodes(&read, datacenter, query).await;
     }
 
+    let unmonitored = read.query.has_flag("unmonitored").then_some(NodeClass::Unmonitored);
+    if unmonitored.is_some() {
+        query.add_parameter("unmonitored", "");
+        query.topics.add_topic(Topic::Checks);
+    }
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<NodeJson<'_>>()?;
-        let nodes = view.nodes().filter(|node| selection.matches_node(&node.node().value));
+        let mut classes = [selection.node_classes(), filter.node_classes("Meta")].concat();
+        classes.extend(unmonitored);
+        let nodes = view.nodes_in(&classes).into_iter();
         let nodes = nodes.map(|node| NodeJson::new(&node, datacenter.as_str(), addresses));
         let kept = nodes.filter(|node| filter.matches(node));
         json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.node.value.name.folded()), layout)
@@ -137,17 +144,17 @@ fn selected_services(
     layout: Layout,
 ) -> Result<Vec<u8>, ApiError> {
     let filter = selection.compile_filter::<CatalogServiceJson<'_>>()?;
-    let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for service in view.services() {
-        let instances = view.instances(service.name().as_str()).filter(|one| selection.matches_instance(one));
-        let addresses = AddressTranslation::Off;
-        let instances =
-            instances.filter(|&instance| filter.matches(&CatalogServiceJson { instance, datacenter, addresses }));
-        for instance in instances {
-            let tags = services.entry(service.name().as_str()).or_default();
-            tags.extend(instance.service.value.tags.iter().map(|tag| tag.as_str()));
+    let classes = [selection.node_classes(), filter.node_classes("NodeMeta")].concat();
+    let mut tags: BTreeMap<FoldedName, BTreeSet<&str>> = BTreeMap::new();
+    for instance in view.instances_on(&classes) {
+        if filter.matches(&CatalogServiceJson { instance, datacenter, addresses: AddressTranslation::Off }) {
+            let service = &instance.service.value;
+            tags.entry(service.name.folded()).or_default().extend(service.tags.iter().map(|tag| tag.as_str()));
         }
     }
+    // A service has the same spelling in every list, whichever instances are selected.
+    let named = tags.into_iter().filter_map(|(key, tags)| Some((view.service(key.as_str())?.name().as_str(), tags)));
+    let services: BTreeMap<_, _> = named.collect();
     json::object_to_vec(services, layout)
 }
 

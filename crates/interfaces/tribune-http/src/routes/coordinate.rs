@@ -53,8 +53,10 @@ async fn list_node_coordinates(read: DatacenterRead) -> Result<Response, Error> 
     }
 
     read.respond(query, move |view, layout| {
-        let selected = view.nodes().filter(|node| !segment && selection.matches_node(&node.node().value));
-        json::list_to_vec(selected.filter_map(|node| coordinate_entry(view, &node)), layout)
+        let selected = view.nodes_in(&selection.node_classes());
+        // No node is in a segment.
+        let selected = if segment { Vec::new() } else { selected };
+        json::list_to_vec(selected.iter().filter_map(|node| coordinate_entry(view, node)), layout)
     })
     .await
 }

@@ -5,15 +5,16 @@ use axum::response::Response;
 use futures::future::BoxFuture;
 use tribune_api::json;
 use tribune_api::render::{BriefCheckJson, CheckJson, HealthEntryJson};
-use tribune_core::state::CheckView;
-use tribune_core::{FoldedName, Topic};
+use tribune_core::membership::KEPT_KIND;
+use tribune_core::state::{CheckClass, CheckView};
+use tribune_core::{FoldedName, HealthStatus, Topic};
 
 use super::federated_instances::{InstanceForm, list_federated_instances};
 use crate::error::Error;
 use crate::extract::{Guarded, PathTail};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedScope;
-use crate::read::selection::ListSelection;
+use crate::read::selection::{CompiledFilter, ListSelection};
 use crate::routing::get;
 use crate::server_context::ServerContext;
 
@@ -105,8 +106,11 @@ async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result
             let named = status == "any" || check.check.value.status.as_str() == status;
             named && selection.matches_node(&check.node.value) && filter.matches(&CheckJson::from(*check))
         };
-        let checks =
-            selection.sort_nearest_first(view, view.checks().filter(is_selected), |it| it.node.value.name.folded());
+        let checks: Vec<_> = match indexed_class(&status, &filter) {
+            Some(class) => view.checks_in(class).into_iter().filter(is_selected).collect(),
+            None => view.checks_on(&selection.node_classes()).filter(is_selected).collect(),
+        };
+        let checks = selection.sort_nearest_first(view, checks.into_iter(), |it| it.node.value.name.folded());
         let checks = checks.into_iter().map(CheckJson::from);
         if is_brief {
             return json::list_to_vec(checks.map(BriefCheckJson), layout);
@@ -114,6 +118,18 @@ async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result
         json::list_to_vec(checks, layout)
     })
     .await
+}
+
+/// Returns a class that has all checks with this status that match the filter, if there is one.
+fn indexed_class(status: &str, filter: &CompiledFilter) -> Option<CheckClass> {
+    let status = if status == "any" { filter.required_text("Status") } else { Some(status) };
+    if status == Some(HealthStatus::Critical.as_str()) {
+        return Some(CheckClass::Critical);
+    }
+    if status == Some(HealthStatus::Warning.as_str()) {
+        return Some(CheckClass::Warning);
+    }
+    (filter.required_text("Type") == Some(KEPT_KIND)).then_some(CheckClass::Kept)
 }
 
 #[cfg(test)]

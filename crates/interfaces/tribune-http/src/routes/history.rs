@@ -16,9 +16,10 @@ use tribune_api::history::{HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastC
 use tribune_api::timestamp::format_rfc3339_millis;
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
+use tribune_core::state::{CheckClass, CheckView, View};
 use tribune_core::{
-    Authority, Change, ChangeKind, ChangedValue, Command, FoldedName, HealthStatus, Index, KeySelection, KvKey,
-    ReadConsistency, State, Topic, reauthorize_after,
+    Authority, Change, ChangeKind, ChangedValue, Command, FoldedName, Index, KeySelection, KvKey, ReadConsistency,
+    State, Topic, reauthorize_after,
 };
 use tribune_history::{
     AuthorSelection, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, PastChange, PastEvent, StatusSince,
@@ -349,13 +350,8 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
     let layout = query.layout;
     let now = SystemTime::now().into();
     let list = move || {
-        let is_all = node.is_some() || service.is_some();
-        let view = in_pool.view(&state);
-        let checks = view.checks().filter(|seen| {
-            (is_all || seen.check.value.status != HealthStatus::Passing)
-                && node.as_ref().is_none_or(|node| seen.node.value.name.folded() == *node)
-                && service.as_ref().is_none_or(|name| seen.service.is_some_and(|of| of.name.folded() == *name))
-        });
+        in_pool.view(&state).note_hidden_checks();
+        let checks = select_checks(state.view(&in_pool.caller), node.as_ref(), service.as_ref()).into_iter();
         let mut found: Vec<_> =
             checks.map(|seen| (history.since(&seen.node.value.name, seen.check, now), seen)).collect();
         found.sort_by_key(|(since, seen)| (std::cmp::Reverse(seen.check.value.status), since.time()));
@@ -368,4 +364,23 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
         json::list_to_vec(bodies, layout)
     };
     Ok(acls.respond(JsonBody::from(context.client.run_in_pool(list).await??)))
+}
+
+/// Returns the checks of a node or a service, or else all failing ones. Those with one status are ordered by node and ID.
+fn select_checks<'a>(view: View<'a>, node: Option<&FoldedName>, service: Option<&FoldedName>) -> Vec<CheckView<'a>> {
+    match (node, service) {
+        (None, None) => [view.checks_in(CheckClass::Critical), view.checks_in(CheckClass::Warning)].concat(),
+        (Some(node), _) => {
+            let checks = view.node(node.as_str()).into_iter().flat_map(|node| node.checks());
+            let is_of =
+                |seen: &CheckView<'_>, name: &FoldedName| seen.service.is_some_and(|of| of.name.folded() == *name);
+            checks.filter(|seen| service.is_none_or(|name| is_of(seen, name))).collect()
+        }
+        (None, Some(service)) => {
+            let checks = view.instances(service.as_str()).flat_map(|instance| instance.checks());
+            let mut own: Vec<_> = checks.filter(|seen| seen.service.is_some()).collect();
+            own.sort_by_cached_key(|seen| (seen.node.value.name.folded(), seen.check.value.id.folded()));
+            own
+        }
+    }
 }

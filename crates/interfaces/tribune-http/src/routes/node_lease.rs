@@ -7,7 +7,7 @@ use axum::response::Response;
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::{ApiError, GoDuration, Layout, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::node_lease::{LEASE_TTLS, lease_ttl, set_lease_command};
+use tribune_core::node_lease::{LEASE_TTLS, lease_ttl, leased_nodes, set_lease_command};
 use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::{Authority, NodeName};
 
@@ -42,7 +42,7 @@ async fn release_lease(context: Authorized<ServerContext>, node: PathTail, query
 
 async fn list_leases(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let state = context.dc.replica.confirmed_state().await?;
-    let has_leases = state.view(&Authority::Unrestricted).nodes().any(|node| lease_ttl(node).is_some());
+    let has_leases = leased_nodes(state.view(&Authority::Unrestricted)).next().is_some();
     let mut leases =
         if has_leases { ask_leader(&context, &NodeLeaseRequest::ListNodeLeases).await? } else { Vec::new() };
     let caller = context.dc.current_authority(&context.dc.replica.state(), &context.authority).await?;

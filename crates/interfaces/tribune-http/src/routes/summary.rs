@@ -8,7 +8,11 @@ use std::collections::BTreeSet;
 use axum::Router;
 use axum::response::Response;
 use tribune_api::error::REMOTE_DC_UNREACHABLE;
-use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody};
+use tribune_api::query_parameters::QueryParameters;
+use tribune_api::summary::{
+    BriefService, DIGEST_PARAMETER, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody, ServiceDigest,
+    ServiceSummary,
+};
 use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, Layout, headers, json};
 use tribune_core::acl::{Access, Resource};
@@ -25,10 +29,48 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedScope, remote_read_error};
 use crate::read::list_filter::ListFilter;
-use crate::read::service_summary::{failing_since, is_maintenance, summarize_named_service, summarize_service};
+use crate::read::service_summary::{
+    failing_since, is_maintenance, summarize_named_service, summarize_service, summarize_services,
+};
 use crate::response::JsonBody;
 use crate::routing::get;
 use crate::server_context::ServerContext;
+
+/// The body with which the services are listed.
+#[derive(Debug, Clone, Copy)]
+enum ServiceListForm {
+    Full,
+    Brief,
+    Digest { healthy_limit: usize },
+}
+
+impl ServiceListForm {
+    fn parse(query: &QueryParameters) -> Result<Self, ApiError> {
+        let Some(limit) = query.get(DIGEST_PARAMETER) else {
+            return Ok(if query.has_flag("brief") { Self::Brief } else { Self::Full });
+        };
+        if query.get_non_empty("service").is_some() || query.has_flag("indexes") {
+            return Err(ApiError::bad_request("Cannot specify ?healthy-limit with ?service or ?indexes"));
+        }
+        let invalid = |_| ApiError::bad_request("Invalid healthy-limit: must be zero or a positive integer");
+        Ok(Self::Digest { healthy_limit: limit.parse().map_err(invalid)? })
+    }
+
+    fn healthy_limit(self) -> usize {
+        match self {
+            Self::Full | Self::Brief => usize::MAX,
+            Self::Digest { healthy_limit } => healthy_limit,
+        }
+    }
+
+    fn render(self, digest: &ServiceDigest, layout: Layout) -> Result<Vec<u8>, ApiError> {
+        match self {
+            Self::Full => json::list_to_vec(&digest.services, layout),
+            Self::Brief => json::list_to_vec(digest.services.iter().map(BriefService::from), layout),
+            Self::Digest { .. } => json::to_vec(digest, layout),
+        }
+    }
+}
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
@@ -39,6 +81,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
+    let form = ServiceListForm::parse(&read.query)?;
     if let Some(name) = read.query.get_non_empty("service") {
         return Box::pin(list_named_service(&read, name.to_owned())).await;
     }
@@ -48,20 +91,18 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     }
 
     if let Some(FederatedScope::Cached(datacenter)) = FederatedScope::of(&read)? {
-        return Box::pin(count_remote_services(&read, &datacenter)).await;
+        return Box::pin(count_remote_services(&read, &datacenter, form)).await;
     }
 
     let dc = read.context.dc.clone();
     let is_brief = read.query.has_flag("brief");
-    let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
+    let mut query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
+    if let ServiceListForm::Digest { healthy_limit } = form {
+        query.add_parameter(DIGEST_PARAMETER, &healthy_limit.to_string());
+    }
 
     let render = move |view: View<'_>, layout| {
-        let summaries = view.services().map(|service| summarize_service(view, &service, dc.replica.history()));
-        if is_brief {
-            json::list_to_vec(summaries.collect::<Vec<_>>().iter().map(BriefService::from), layout)
-        } else {
-            json::list_to_vec(summaries, layout)
-        }
+        form.render(&summarize_services(view, form.healthy_limit(), dc.replica.history()), layout)
     };
     let mut response = read.respond(query, render).await?;
     // The brief form is polled. With an index, caches would fetch it after every change.
@@ -83,8 +124,12 @@ async fn list_named_service(read: &DatacenterRead, name: String) -> Result<Respo
         .await
 }
 
-/// Lists the services of another datacenter in the brief form, from the cache of remote services.
-async fn count_remote_services(read: &DatacenterRead, datacenter: &DatacenterName) -> Result<Response, Error> {
+/// Lists the services of another datacenter from the cache of remote services, with only their names and counts.
+async fn count_remote_services(
+    read: &DatacenterRead,
+    datacenter: &DatacenterName,
+    form: ServiceListForm,
+) -> Result<Response, Error> {
     let remote = read.require_remote_catalogs()?;
     let list = remote.count_services(datacenter, &read.context.authority).await.map_err(remote_read_error)?;
     if list.age.is_some_and(|age| !read.accepts_stale(age)) {
@@ -93,11 +138,12 @@ async fn count_remote_services(read: &DatacenterRead, datacenter: &DatacenterNam
 
     let services = list.services.iter().map(|(name, counts)| {
         let [passing, warning, critical, maintenance] = <[u32; 4]>::from(*counts).map(|count| count as usize);
-        BriefService { name: name.as_str().into(), passing, warning, critical, maintenance }
+        ServiceSummary { name: name.to_string(), passing, warning, critical, maintenance, ..ServiceSummary::default() }
     });
+    let digest = ServiceDigest::new(services, form.healthy_limit());
     let acls = ListFilter::new(&read.context.authority);
     acls.shows(!list.is_filtered);
-    let mut response = acls.respond(JsonBody::from(json::list_to_vec(services, read.query.layout)?));
+    let mut response = acls.respond(JsonBody::from(form.render(&digest, read.query.layout)?));
     if let Some(age) = list.age {
         response.headers_mut().insert(AGE, age.as_secs().max(1).into());
         response.headers_mut().insert(CACHE, CACHE_HIT);

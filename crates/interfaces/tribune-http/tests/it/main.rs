@@ -14,6 +14,7 @@ mod datacenter;
 mod event;
 mod federated_reads;
 mod history;
+mod indexed_reads;
 mod invitation;
 mod kv;
 mod kv_changes;

@@ -13,6 +13,7 @@ use crate::catalog::NodeBody;
 use crate::health::HealthCheck;
 use crate::operator::AutopilotState;
 use crate::servers::ServersBody;
+use crate::summary::{DIGEST_PARAMETER, ServiceDigest};
 
 /// Pause before looking again at a node without a liveness check. A new agent may register before the leader has added
 /// the check, which it does about once a second.
@@ -42,6 +43,8 @@ pub struct StatusQuery {
     subject: &'static str,
     /// Whether any server may respond, so that it works without a leader.
     pub is_stale: bool,
+    /// A parameter that shortens the response, with its value. Consul and version 0.1 may ignore it.
+    pub parameter: Option<(&'static str, &'static str)>,
     /// A field, and the value that it must have.
     filter: Option<(&'static str, &'static str)>,
 }
@@ -65,15 +68,15 @@ struct FetchedResponses {
 
 const MEMBERS: StatusQuery = StatusQuery::new("agent/members", "the members");
 const SERVERS: StatusQuery = StatusQuery::new("tribune/servers", "the servers");
-const CRITICAL: StatusQuery = StatusQuery::new("health/state/critical", "the critical checks").stale();
+const CRITICAL: StatusQuery = StatusQuery::new("health/state/critical", "the critical checks").stale().brief();
 const KEPT: StatusQuery =
     StatusQuery::checks("health/state/passing", "the nodes kept after a mass failure", ("Type", KEPT_KIND));
-const SERVICES: StatusQuery = StatusQuery::new("tribune/services", "the services").stale();
+const SERVICES: StatusQuery = StatusQuery::new("tribune/services", "the services").stale().with(DIGEST_PARAMETER, "0");
 const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failures");
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
 const KV_REPLICATION: StatusQuery = StatusQuery::new("tribune/kv-replication", "the replicated keys");
 const LEASES: StatusQuery = StatusQuery::new("tribune/leases", "the leases");
-const NODES: StatusQuery = StatusQuery::new("catalog/nodes", "the nodes").stale();
+const NODES: StatusQuery = StatusQuery::new("catalog/nodes", "the nodes").stale().with("unmonitored", "");
 const LIVENESS: StatusQuery =
     StatusQuery::checks("health/state/any", "the nodes that gossip monitors", ("CheckID", LIVENESS_CHECK));
 const INVITATIONS: StatusQuery = StatusQuery::new("tribune/invitations", "the invitations");
@@ -90,7 +93,7 @@ impl StatusQuery {
     pub const FEDERATION: Self = Self::new("tribune/datacenters", "the datacenters");
 
     const fn new(path: &'static str, subject: &'static str) -> Self {
-        Self { path, subject, is_stale: false, filter: None }
+        Self { path, subject, is_stale: false, parameter: None, filter: None }
     }
 
     const fn stale(self) -> Self {
@@ -98,15 +101,19 @@ impl StatusQuery {
     }
 
     const fn checks(path: &'static str, subject: &'static str, filter: (&'static str, &'static str)) -> Self {
-        Self { path, subject, is_stale: true, filter: Some(filter) }
+        Self { filter: Some(filter), ..Self::new(path, subject).stale().brief() }
     }
 
-    /// Returns whether it lists checks. It then has the flag `brief`, because only the start of an output is shown.
-    pub fn is_brief(self) -> bool {
-        matches!(self, CRITICAL | KEPT | LIVENESS)
+    /// Cuts the outputs of checks, of which only the start is shown.
+    const fn brief(self) -> Self {
+        self.with("brief", "")
     }
 
-    /// Returns whether the time for its response grows with the catalog.
+    const fn with(self, name: &'static str, value: &'static str) -> Self {
+        Self { parameter: Some((name, value)), ..self }
+    }
+
+    /// Returns whether the time for its response can grow with the catalog.
     pub fn reads_catalog(self) -> bool {
         matches!(self, CRITICAL | KEPT | LIVENESS | SERVICES | SINCE | NODES)
     }
@@ -137,7 +144,7 @@ impl StatusResponses {
             self.acl_replication = fetched.required(ACL_REPLICATION);
         }
         // Consul has no such endpoint. Any other failure is reported for the critical checks.
-        self.services = fetched.optional(SERVICES).unwrap_or_default();
+        self.services = fetched.optional::<ServiceDigest>(SERVICES).unwrap_or_default().services;
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
         // A frozen copy is also among the findings.
@@ -167,14 +174,14 @@ impl StatusResponses {
             self.state_size = fetched.required(STATE_SIZE);
         }
 
-        self.unmonitored = fetched.unmonitored_nodes();
+        self.unmonitored = fetched.unmonitored_nodes(source).await;
         for _ in 0..MONITORING_PAUSES_MAX {
             if self.unmonitored.is_empty() {
                 break;
             }
             source.pause(MONITORING_PAUSE).await;
-            fetched.load(source, &[NODES, LIVENESS]).await;
-            self.unmonitored = &self.unmonitored & &fetched.unmonitored_nodes();
+            fetched.load(source, &[NODES]).await;
+            self.unmonitored = &self.unmonitored & &fetched.unmonitored_nodes(source).await;
         }
         Self { unanswered: fetched.failures, ..self }
     }
@@ -182,7 +189,7 @@ impl StatusResponses {
     async fn choose_queries(&self, source: &impl StatusSource) -> Vec<StatusQuery> {
         let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, SINCE, KV_REPLICATION];
         if self.has_leader {
-            queries.extend([ACL_REPLICATION, LEASES, NODES, LIVENESS]);
+            queries.extend([ACL_REPLICATION, LEASES, NODES]);
         }
         if self.has_leader || self.is_remote {
             queries.push(StatusQuery::AUTOPILOT);
@@ -229,8 +236,13 @@ impl FetchedResponses {
         self.failures.push(FailedQuery { subject: query.subject, reason: reason.to_owned(), is_denied });
     }
 
-    fn unmonitored_nodes(&mut self) -> BTreeSet<String> {
-        let Some(nodes) = self.required(NODES) else { return BTreeSet::new() };
+    async fn unmonitored_nodes(&mut self, source: &impl StatusSource) -> BTreeSet<String> {
+        let nodes: Vec<NodeBody> = self.required(NODES).unwrap_or_default();
+        if nodes.is_empty() {
+            return BTreeSet::new();
+        }
+        // A server that ignores `unmonitored` has listed all nodes.
+        self.load(source, &[LIVENESS]).await;
         let Some(liveness) = self.required::<Vec<HealthCheck>>(LIVENESS) else { return BTreeSet::new() };
         unmonitored_nodes(nodes, &liveness)
     }

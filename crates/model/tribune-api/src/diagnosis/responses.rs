@@ -61,7 +61,7 @@ pub struct StatusResponses {
     pub federation: Option<FederationBody>,
     /// The critical checks.
     pub critical: Option<Vec<HealthCheck>>,
-    /// The numbers of instances of each service.
+    /// The numbers of instances of each service, or at least of those that are failing.
     pub services: Vec<ServiceSummary>,
     /// The liveness checks that the mass-failure guard keeps passing.
     pub kept: Option<Vec<HealthCheck>>,

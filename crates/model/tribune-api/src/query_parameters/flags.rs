@@ -8,7 +8,7 @@ use super::QueryParameters;
 use crate::error::ApiError;
 
 /// The flags of the API, except those whose value Consul parses too, such as `passing`.
-const FLAGS: [&str; 30] = [
+const FLAGS: [&str; 31] = [
     "brief",
     "cached",
     "consistent",
@@ -37,6 +37,7 @@ const FLAGS: [&str; 30] = [
     "stale",
     "strict",
     "sync",
+    "unmonitored",
     "wan",
     "withhold-token",
 ];

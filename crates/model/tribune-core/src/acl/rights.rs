@@ -119,6 +119,16 @@ impl Rights {
             && self.rules[resource as usize].below(prefix).all(|level| level.includes(Access::Read))
     }
 
+    /// Returns prefixes that cover the folded form of every name that may not be read, and possibly others.
+    pub(crate) fn unreadable_prefixes(&self, resource: Resource) -> Vec<FoldedName> {
+        if !self.reads_prefix(resource, "") {
+            return vec![FoldedName::new("")];
+        }
+        let denying = self.rules[resource as usize].to_rules(resource).filter(|it| !it.level.includes(Access::Read));
+        // Beyond ASCII, the lowercase form of a letter can depend on what follows it.
+        denying.map(|rule| FoldedName::new(&rule.name.chars().take_while(char::is_ascii).collect::<String>())).collect()
+    }
+
     /// Whether some name that starts with `prefix` may be read.
     pub fn reads_any_below(&self, resource: Resource, prefix: &str) -> bool {
         self.reads_prefix(resource, prefix)

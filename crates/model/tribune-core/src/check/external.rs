@@ -34,7 +34,7 @@ use crate::command::Command;
 use crate::ids::{FoldedName, Index, NodeName};
 use crate::model::{HealthStatus, Node};
 use crate::split_mix::SplitMix64;
-use crate::state::{InstanceView, State, Topic, View};
+use crate::state::{CheckClass, InstanceView, NodeClass, State, Topic, View};
 use crate::time::Timestamp;
 use monitored::MonitoredCheck;
 
@@ -243,21 +243,20 @@ impl ExternalMonitor {
     fn read_catalog(&mut self, view: View<'_>, now: Timestamp) {
         let mut previous = std::mem::take(&mut self.checks);
         self.skipped = ExternalSummary::default();
-        self.has_marks = false;
+        self.has_marks = view.checks_in(CheckClass::Unreachable).iter().any(|it| silence::is_mark(&it.check.value));
         let rules = self.rules;
         let has_esm = LazyCell::new(|| runs_consul_esm(view, rules));
         let mut random = SplitMix64(now.0);
 
-        for node in view.nodes() {
+        for node in view.nodes_in(&[NodeClass::Meta(EXTERNAL_NODE_KEY, "true")]) {
             if ping::relies_on_ping(node) && !*has_esm {
                 self.skipped.add_unchecked(UncheckedReason::Ping, node.name());
             }
         }
 
-        for stored in view.checks() {
+        for stored in view.checks_in(CheckClass::Defined) {
             let node = &stored.node.value;
             let check = stored.check;
-            self.has_marks |= silence::is_mark(&check.value);
             if !ping::has_probe(check) {
                 continue;
             }

@@ -40,6 +40,7 @@ pub(super) struct StateChange<'a> {
 
 impl<'a> StateChange<'a> {
     pub(super) fn new(state: &'a mut State, index: Index, recorder: ChangeRecorder) -> Self {
+        state.build_catalog_index();
         Self {
             state,
             index,
@@ -152,6 +153,7 @@ impl<'a> StateChange<'a> {
             Some(old) => NodeRow { node: stored, ..(**old).clone() },
             None => NodeRow::new(stored),
         };
+        self.state.catalog_index.replace_node(&key, old.map(|old| &**old), &entry);
         self.touch_services_of(&entry);
         if !entry.checks.is_empty() {
             self.touched.insert(Topic::Checks);
@@ -206,9 +208,11 @@ impl<'a> StateChange<'a> {
         });
         let Some(node) = self.state.nodes.get(node_key) else { return };
         self.state.addresses.put_instance(&node.node.value, service);
+        self.state.catalog_index.add_instance(service);
         self.recorder.record_put_instance(node, None, service);
 
-        for check in checks {
+        for &check in checks {
+            self.state.catalog_index.replace_check(node_key, None, Some(check));
             self.recorder.record_put_check(node, None, check);
             self.touched.insert(Topic::Checks);
         }
@@ -232,7 +236,7 @@ impl<'a> StateChange<'a> {
             }
         }
 
-        self.state.index_address(node_key, old.as_deref(), Some(service));
+        self.state.index_instance(node_key, old.as_deref(), Some(service));
         let created = old.as_ref().map_or(self.index, |old| old.service.created);
         let stored = Versioned { value: service.clone(), created, modified: self.index };
         let checks = old.as_ref().map(|old| old.checks.clone()).unwrap_or_default();
@@ -252,6 +256,7 @@ impl<'a> StateChange<'a> {
         }
 
         self.recorder.record_put_check(node, old.as_ref().map(|old| &old.value), check);
+        self.state.catalog_index.replace_check(node_key, old.as_ref().map(|old| &old.value), Some(check));
         if let Some(old) = &old
             && old.value.service_id.as_ref().map(InstanceId::folded)
                 != check.service_id.as_ref().map(InstanceId::folded)
@@ -264,9 +269,10 @@ impl<'a> StateChange<'a> {
         self.edit_node(node_key, |node| {
             node.checks.insert(id.clone(), stored.clone());
             if check.service_id.is_none() {
-                node.own_checks.insert(id, stored.clone());
+                node.own_checks.insert(id.clone(), stored.clone());
             }
         });
+        self.state.index_monitoring(node_key, &id);
 
         self.touched.extend([Topic::Checks, Topic::Node(node_key.clone())]);
         match &check.service_id {
@@ -302,6 +308,8 @@ impl<'a> StateChange<'a> {
         self.edit_node(node_key, |node| {
             node.checks.remove(id);
         });
+        self.state.catalog_index.replace_check(node_key, Some(&check.value), None);
+        self.state.index_monitoring(node_key, id);
         self.touched.extend([Topic::Checks, Topic::Node(node_key.clone())]);
     }
 
@@ -314,7 +322,10 @@ impl<'a> StateChange<'a> {
             self.remove_from_service(&node.node.value.name.clone(), &instance);
         }
 
-        self.state.index_address(node_key, Some(&instance), None);
+        self.state.index_instance(node_key, Some(&instance), None);
+        for check in &instance.checks {
+            self.state.catalog_index.replace_check(node_key, Some(&check.value), None);
+        }
         self.edit_node(node_key, |node| {
             node.instances.remove(id);
             for check in &instance.checks {
@@ -336,6 +347,7 @@ impl<'a> StateChange<'a> {
 
         self.state.node_ids.remove(&FoldedName::new(&node.node.value.id));
         self.state.addresses.remove_node(&node.node.value);
+        self.state.catalog_index.remove_row(node_key, &node);
         self.forget_coordinate(node_key);
         self.remember_departure(node_key, &node);
         if !node.checks.is_empty() || !node.instances.is_empty() {
@@ -429,14 +441,16 @@ impl State {
         }
     }
 
-    /// Updates the address index for a changed instance.
-    fn index_address(&mut self, node: &FoldedName, old: Option<&InstanceRow>, new: Option<&ServiceInstance>) {
+    /// Updates the indexes for a changed instance, without its checks.
+    fn index_instance(&mut self, node: &FoldedName, old: Option<&InstanceRow>, new: Option<&ServiceInstance>) {
         let Some(node) = self.nodes.get(node) else { return };
         if let Some(old) = old {
             self.addresses.remove_instance(&node.node.value, &old.service.value);
+            self.catalog_index.remove_instance(&old.service.value);
         }
         if let Some(new) = new {
             self.addresses.put_instance(&node.node.value, new);
+            self.catalog_index.add_instance(new);
         }
     }
 

@@ -154,6 +154,11 @@ impl State {
         Some(changed.map(|(key, _)| key.clone()).collect())
     }
 
+    /// Returns the summaries of the [failing services](State::failing_services).
+    pub fn failing_outlines(&self) -> Vec<ServiceOutline> {
+        self.failing_services().iter().filter_map(|key| self.outline(key)).collect()
+    }
+
     /// Returns the services that have a tombstone.
     pub fn removed_services(&self) -> impl Iterator<Item = &FoldedName> {
         self.topics.service_tombstones.indexes.keys().filter(|key| !self.services.contains_key(*key))

@@ -259,8 +259,7 @@ impl State {
 
     /// Roughly how many records the state has, without building them.
     pub fn record_count(&self) -> usize {
-        let instances = self.services.values().map(|service| service.instances.len());
-        self.nodes.len() + instances.sum::<usize>() + self.keys.entries.len()
+        self.nodes.len() + self.catalog_counts().instances + self.keys.entries.len()
     }
 
     /// The state as records.
@@ -484,6 +483,10 @@ impl State {
         }
 
         state.insert_node(current);
+        // A slice has the index of only its own topic.
+        if state.topics.catalog > Index(0) {
+            state.build_catalog_index();
+        }
         Ok(state)
     }
 

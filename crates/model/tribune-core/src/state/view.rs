@@ -1,6 +1,8 @@
 //! Read access to the state. All reads go through a [`View`], which exposes only the records that its authority may
 //! read.
 
+mod indexed;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -151,13 +153,6 @@ impl<'a> View<'a> {
             return None;
         }
         self.node(only.node.value.name.as_str())
-    }
-
-    /// Returns a node whose name is a subdomain of `domain`, as `db1.example.com` is of `example.com`.
-    pub(crate) fn node_below(self, domain: &str) -> Option<NodeView<'a>> {
-        let suffix = format!(".{}", FoldedName::new(domain));
-        let names = self.state.nodes.keys().map(|key| key.as_str());
-        names.filter(|name| name.ends_with(&suffix)).find_map(|name| self.node(name))
     }
 
     /// The first node, by name, that has this address.

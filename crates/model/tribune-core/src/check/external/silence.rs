@@ -7,6 +7,8 @@
 //! While a check is `Silent` its health is unknown, so the rule of `membership/unknown_health.rs` applies: its instance
 //! leaves service unless it is among the last, and is never deregistered. A refused connection or a bad response proves
 //! the route, and counts at once.
+//!
+//! A round reads the services of the silent checks and the instances with a mark, and not the rest of the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +16,10 @@ use std::time::Duration;
 use super::ExternalMonitor;
 use super::monitored::{MonitoredCheck, transaction};
 use crate::command::Command;
-use crate::ids::{FoldedName, NodeName};
+use crate::ids::{FoldedName, InstanceId, NodeName};
 use crate::membership::{UNREACHABLE_KIND, UNREACHABLE_PREFIX, new_mark, shows_unknown_health};
 use crate::model::{Check, HealthStatus, Versioned};
-use crate::state::{InstanceView, View};
+use crate::state::{CheckClass, InstanceView, View};
 use crate::time::Timestamp;
 use crate::txn::{CatalogOp, TxnOp};
 
@@ -27,6 +29,9 @@ const EVIDENCE_INTERVAL: Duration = Duration::from_secs(10);
 /// Evidence that has not come by then is missing, and a kept instance gets a mark. Marking it earlier would add two log
 /// entries to every ordinary failure.
 const EVIDENCE_WAIT: Duration = Duration::from_secs(15);
+
+/// Stands for the time of an answer where none is needed.
+const ALWAYS: Timestamp = Timestamp(u64::MAX);
 
 const MARK_OUTPUT: &str =
     "The leader reaches neither this instance nor any other external one, so its health is unknown";
@@ -61,17 +66,24 @@ pub(super) struct Silence {
     pub(super) is_in_doubt: bool,
 }
 
-/// What the other instances say about the leader's route, and about each service's alternatives.
-#[derive(Default)]
+/// The folded name of a check's node, and the folded ID of its instance if it has one.
+type CheckScope = (FoldedName, Option<FoldedName>);
+
+/// What the other instances say about the leader's route, and about the alternatives to the silent ones.
 struct RouteEvidence {
     /// When the latest probe that got an answer was requested.
     answered_at: Option<Timestamp>,
-    /// The number of instances that should answer if the leader has its route.
-    witnesses: usize,
-    /// For each service, the latest answer of a passing instance.
-    service_answers: BTreeMap<FoldedName, Timestamp>,
-    /// The services with a passing instance whose status does not depend on the leader's route.
-    independent_services: BTreeSet<FoldedName>,
+    /// Whether several instances should answer if the leader has its route.
+    has_witnesses: bool,
+    /// For each silent check, the time since which all services that it affects have had an alternative.
+    alternatives: BTreeMap<CheckScope, Option<Timestamp>>,
+}
+
+/// Examines instances, and the checks of each node only once.
+struct EvidenceReader<'a> {
+    monitor: &'a ExternalMonitor,
+    view: View<'a>,
+    nodes: BTreeMap<&'a NodeName, InstanceEvidence>,
 }
 
 /// What the checks of an instance say together.
@@ -115,14 +127,9 @@ impl ExternalMonitor {
         if !self.has_marks && self.checks.values().all(|check| check.silence.is_none()) {
             return Vec::new();
         }
-        let evidence = self.gather_evidence(view);
-        // The checks of a whole node share one result, or a node could cost its checks times its instances.
-        let mut alternatives = BTreeMap::new();
+        let evidence = EvidenceReader::new(self, view).gather_evidence();
         for ((node, _), check) in self.checks.iter_mut().filter(|(_, check)| check.silence.is_some()) {
-            let stored = &check.stored.value;
-            let find = || evidence.alternatives_since(&affected_services(stored, node.as_str(), view));
-            let since =
-                *alternatives.entry((node, stored.service_id.as_ref().map(|id| id.folded()))).or_insert_with(find);
+            let since = evidence.alternatives.get(&scope_of(node, &check.stored.value)).copied().flatten();
             evidence.judge(check, since, now);
         }
 
@@ -138,58 +145,16 @@ impl ExternalMonitor {
                 Contact::Lost | Contact::Silent | Contact::Pending | Contact::Answered(_) | Contact::Inconclusive => {}
             }
         }
-        self.instance_evidence(view).iter().filter_map(|(instance, seen)| mark_update(instance, *seen)).collect()
+        EvidenceReader::new(self, view).mark_updates()
     }
 
-    fn gather_evidence(&self, view: View<'_>) -> RouteEvidence {
-        let mut evidence = RouteEvidence::default();
-        for check in self.checks.values() {
-            if let Contact::Answered(at) = check.contact {
-                evidence.answered_at = evidence.answered_at.max(Some(at));
-            }
-        }
-        for (instance, seen) in self.instance_evidence(view) {
-            let service = instance.service.value.name.folded();
-            match seen.contact {
-                Contact::Lost => {}
-                Contact::Silent | Contact::Pending => evidence.witnesses += usize::from(seen.should_answer),
-                Contact::Answered(at) => {
-                    evidence.witnesses += 1;
-                    if seen.is_passing {
-                        let latest = evidence.service_answers.entry(service).or_default();
-                        *latest = at.max(*latest);
-                    }
-                }
-                Contact::Inconclusive => {
-                    if seen.is_passing && !seen.has_unknown_health {
-                        evidence.independent_services.insert(service);
-                    }
-                }
-            }
-        }
-        evidence
-    }
-
-    /// Examines all instances, and the checks of each node only once.
-    fn instance_evidence<'a>(&self, view: View<'a>) -> Vec<(InstanceView<'a>, InstanceEvidence)> {
-        let unchecked = InstanceEvidence {
-            contact: Contact::Inconclusive,
-            should_answer: false,
-            is_in_doubt: false,
-            is_passing: true,
-            has_unknown_health: false,
-        };
-        let mut all = Vec::new();
-        for node in view.nodes() {
-            let mut of_node = None;
-            for instance in node.instances() {
-                let of_node =
-                    *of_node.get_or_insert_with(|| self.add_evidence(unchecked, node.name(), instance.node_checks()));
-                let seen = self.add_evidence(of_node, node.name(), instance.own_checks());
-                all.push((instance, seen));
-            }
-        }
-        all
+    /// Returns the scopes of the monitored checks that are selected.
+    fn scopes(&self, is_selected: impl Fn(&MonitoredCheck) -> bool) -> impl Iterator<Item = CheckScope> {
+        let selected = self.checks.iter().filter(move |(_, check)| is_selected(check));
+        let scopes = selected.map(|((node, _), check)| scope_of(node, &check.stored.value));
+        // The checks of a whole node share one scope, or a node could cost its checks times its instances.
+        let mut seen = BTreeSet::new();
+        scopes.filter(move |scope| seen.insert(scope.clone()))
     }
 
     fn add_evidence<'a>(
@@ -213,15 +178,107 @@ impl ExternalMonitor {
     }
 }
 
-impl RouteEvidence {
-    /// Returns the time since which each of these services has had an answer from a passing instance, or `None` if one
-    /// has had none. A service with an instance that does not depend on the leader's route needs none.
-    fn alternatives_since(&self, services: &[FoldedName]) -> Option<Timestamp> {
-        let dependent = services.iter().filter(|service| !self.independent_services.contains(*service));
-        let answers = dependent.map(|service| self.service_answers.get(service).copied());
-        answers.min().unwrap_or(Some(Timestamp(u64::MAX)))
+impl<'a> EvidenceReader<'a> {
+    fn new(monitor: &'a ExternalMonitor, view: View<'a>) -> Self {
+        Self { monitor, view, nodes: BTreeMap::new() }
     }
 
+    fn gather_evidence(mut self) -> RouteEvidence {
+        let monitor = self.monitor;
+        let mut answered_at = None;
+        let mut last_silenced = Timestamp::default();
+        for check in monitor.checks.values() {
+            if let Contact::Answered(at) = check.contact {
+                answered_at = answered_at.max(Some(at));
+            }
+            if let Some(silence) = &check.silence {
+                last_silenced = last_silenced.max(silence.since);
+            }
+        }
+
+        let mut services = BTreeMap::new();
+        let mut alternatives = BTreeMap::new();
+        for scope in monitor.scopes(|check| check.silence.is_some()) {
+            let mut since = Some(ALWAYS);
+            for instance in instances_in(&scope, self.view) {
+                let service = services.entry(instance.service.value.name.folded());
+                since = since.min(*service.or_insert_with_key(|name| self.find_alternative(name, last_silenced)));
+            }
+            alternatives.insert(scope, since);
+        }
+        RouteEvidence { answered_at, has_witnesses: self.has_witnesses(), alternatives }
+    }
+
+    /// Returns the time of the latest answer from a passing instance of a service, or of any answer since `enough`.
+    /// A service with an instance that does not depend on the leader's route needs none.
+    fn find_alternative(&mut self, service: &FoldedName, enough: Timestamp) -> Option<Timestamp> {
+        let mut latest = None;
+        for instance in self.view.instances(service.as_str()) {
+            let seen = self.examine(&instance);
+            match seen.contact {
+                Contact::Answered(at) if seen.is_passing => latest = latest.max(Some(at)),
+                Contact::Inconclusive if seen.is_passing && !seen.has_unknown_health => latest = Some(ALWAYS),
+                Contact::Lost | Contact::Silent | Contact::Pending | Contact::Answered(_) | Contact::Inconclusive => {}
+            }
+            if latest >= Some(enough) {
+                break;
+            }
+        }
+        latest
+    }
+
+    /// Returns whether several instances should answer if the leader has its route.
+    fn has_witnesses(&mut self) -> bool {
+        let monitor = self.monitor;
+        let mut first = None;
+        for scope in monitor.scopes(|check| check.should_answer || matches!(check.contact, Contact::Answered(_))) {
+            for instance in instances_in(&scope, self.view) {
+                let seen = self.examine(&instance);
+                let is_witness = match seen.contact {
+                    Contact::Answered(_) => true,
+                    Contact::Silent | Contact::Pending => seen.should_answer,
+                    Contact::Lost | Contact::Inconclusive => false,
+                };
+                // An instance can be in its own scope and in that of its node.
+                if is_witness && !std::ptr::eq(*first.get_or_insert(instance.service), instance.service) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the writes that mark the instances in doubt, and that remove the other marks.
+    fn mark_updates(mut self) -> Vec<Command> {
+        let unreachable = self.view.checks_in(CheckClass::Unreachable);
+        let marks = unreachable.iter().filter(|it| is_mark(&it.check.value));
+        let marked = marks.map(|it| scope_of(&it.node.value.name.folded(), &it.check.value));
+        let mut instances = BTreeMap::new();
+        for scope in self.monitor.scopes(MonitoredCheck::is_in_doubt).chain(marked) {
+            for instance in instances_in(&scope, self.view) {
+                instances.insert((scope.0.clone(), instance.service.value.id.folded()), instance);
+            }
+        }
+        instances.values().filter_map(|instance| mark_update(instance, self.examine(instance))).collect()
+    }
+
+    fn examine(&mut self, instance: &InstanceView<'a>) -> InstanceEvidence {
+        let unchecked = InstanceEvidence {
+            contact: Contact::Inconclusive,
+            should_answer: false,
+            is_in_doubt: false,
+            is_passing: true,
+            has_unknown_health: false,
+        };
+        let monitor = self.monitor;
+        let node = &instance.node.value.name;
+        let examine_node = || monitor.add_evidence(unchecked, node, instance.node_checks());
+        let of_node = *self.nodes.entry(node).or_insert_with(examine_node);
+        monitor.add_evidence(of_node, node, instance.own_checks())
+    }
+}
+
+impl RouteEvidence {
     fn judge(&self, check: &mut MonitoredCheck, alternatives_since: Option<Timestamp>, now: Timestamp) {
         let Some(silence) = &mut check.silence else { return };
         check.machine.schedule_removal(now);
@@ -252,7 +309,7 @@ impl RouteEvidence {
             return Some(now);
         }
         // A single target leaves nothing to compare with, and its own failure is the likelier cause.
-        let is_alone = self.witnesses <= 1;
+        let is_alone = !self.has_witnesses;
         is_alone.then_some(Timestamp::default())
     }
 }
@@ -278,12 +335,15 @@ fn mark_update(instance: &InstanceView<'_>, seen: InstanceEvidence) -> Option<Co
     Some(transaction(vec![TxnOp::Check(instance.node.value.name.clone(), operation)]))
 }
 
-/// Returns the services of the instances that a check can take out of service.
-fn affected_services(check: &Check, node: &str, view: View<'_>) -> Vec<FoldedName> {
-    let Some(node) = view.node(node) else { return Vec::new() };
-    let service_of = |instance: InstanceView<'_>| instance.service.value.name.folded();
-    match &check.service_id {
-        Some(id) => node.instance(id.as_str()).map(service_of).into_iter().collect(),
-        None => node.instances().map(service_of).collect(),
+fn scope_of(node: &FoldedName, check: &Check) -> CheckScope {
+    (node.clone(), check.service_id.as_ref().map(InstanceId::folded))
+}
+
+/// Returns the instances that a check can take out of service.
+fn instances_in<'a>((node, instance): &CheckScope, view: View<'a>) -> Vec<InstanceView<'a>> {
+    let Some(node) = view.node(node.as_str()) else { return Vec::new() };
+    match instance {
+        Some(id) => node.instance(id.as_str()).into_iter().collect(),
+        None => node.instances().collect(),
     }
 }

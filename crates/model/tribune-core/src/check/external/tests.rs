@@ -1,5 +1,6 @@
 //! Runs a monitor against a state and a scripted network, in rounds of simulated time.
 
+mod large_catalog;
 mod other_servers;
 mod repeated_registrations;
 

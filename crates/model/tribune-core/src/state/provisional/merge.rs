@@ -51,6 +51,7 @@ impl ProvisionalCatalog {
     /// Treats the nodes as the log's, so that [`Self::follow_log`] reverts the changes that it does not commit.
     pub fn assume_logged(&mut self) {
         self.log.nodes = self.state.nodes.clone();
+        self.log.catalog_index = self.state.catalog_index.clone();
     }
 
     /// Merges what the log has changed since the last call, and follows the liveness of the members. Returns the
@@ -174,6 +175,7 @@ impl ProvisionalCatalog {
             nodes,
             node_ids,
             addresses,
+            catalog_index: own.catalog_index,
             services,
             topics,
             journal,
