@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 use tribune_api::headers;
-use tribune_core::{Backoff, DatacenterName};
+use tribune_core::{Backoff, DatacenterName, UpdatePacer};
 use tribune_net::{BodyError, CollectError};
 
 use crate::calls::NodeCall;
@@ -35,6 +35,8 @@ pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(1500);
 /// Minimum interval between updates, which bounds the cost of a rapidly changing entry.
 pub(crate) const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Number of updates in a row that are fetched without that interval.
+const UNPACED_UPDATES: u32 = 20;
 
 /// Owns the tasks that refresh entries. Dropping it aborts them.
 pub(crate) struct CacheRefresher {
@@ -145,6 +147,7 @@ struct EntryRefresher {
 impl EntryRefresher {
     async fn run(self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut pacer = UpdatePacer::new(UPDATE_INTERVAL_MIN, UNPACED_UPDATES);
         // The entry is fresh, and the next blocking query reports any later change.
         self.cache.lock().set_live(&self.key, true, None);
         loop {
@@ -154,7 +157,9 @@ impl EntryRefresher {
                 Ok(response) if response.status == StatusCode::OK && response.index.is_some() => {
                     backoff.reset();
                     self.store_response(response);
-                    tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
+                    if let Some(pause) = pacer.pause_after_update(Instant::now()) {
+                        tokio::time::sleep(pause).await;
+                    }
                 }
                 Ok(response) if response.is_unavailable() => {
                     self.note_failure(&response.status);
