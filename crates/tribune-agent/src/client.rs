@@ -91,6 +91,7 @@ impl EndpointDiscovery for LanDiscovery {
                 endpoint,
                 round_trip: member.round_trip,
                 responded_at: None,
+                has_heartbeat: false,
                 is_last_resort: membership::is_tie_breaker(member),
             })
         };

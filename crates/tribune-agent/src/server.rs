@@ -250,6 +250,7 @@ impl ServerAgent {
                     endpoint,
                     round_trip: None,
                     responded_at: None,
+                    has_heartbeat: false,
                     is_last_resort: false,
                 }
             };

@@ -13,13 +13,14 @@ mod link_channel;
 mod query_result;
 mod tokens;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use tokio::time::Instant;
 use tracing::debug;
-use tribune_api::routes::RouteAccess;
+use tribune_api::routes::{RouteAccess, RouteKind};
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::DatacenterTrust;
@@ -70,6 +71,8 @@ pub(crate) struct ClearedRequest {
     balanced: BalancedRequest,
     destination: DatacenterName,
     was_trusted: bool,
+    /// Whether it saves or restores a snapshot.
+    is_snapshot: bool,
 }
 
 impl ClearedRequest {
@@ -153,7 +156,9 @@ impl WanExit {
                 request.headers.insert(name, value);
             }
         }
-        Ok(ClearedRequest { balanced: request.via(&self.own).into_balanced()?, destination: to.clone(), was_trusted })
+        let is_snapshot = request.target.route().kind == RouteKind::Snapshot;
+        let balanced = request.via(&self.own).into_balanced()?;
+        Ok(ClearedRequest { balanced, destination: to.clone(), was_trusted, is_snapshot })
     }
 
     /// Refuses a request that a datacenter that is not trusted may not receive.
@@ -188,9 +193,10 @@ impl WanExit {
         let may_carry = || via.iter().all(|hop| self.may_carry(&hop.endpoint, request));
         self.check_departure(request, may_carry())?;
         let is_relayed = via.iter().any(|hop| hop.endpoint.datacenter != request.destination);
+        let candidates = if request.is_snapshot { Cow::Owned(avoid_links(via)) } else { Cow::Borrowed(via) };
         let response = tokio::select! {
             biased;
-            sent = self.balancer.send(via, &request.balanced, silence) => sent?,
+            sent = self.balancer.send(&candidates, &request.balanced, silence) => sent?,
             () = wait_while(may_carry, || self.topology.next_trust_change()), if is_relayed => {
                 return Err(distrusted_relay());
             }
@@ -282,6 +288,17 @@ pub(crate) fn copy_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderM
         }
     }
     copied
+}
+
+/// Ranks the servers of links last, for a transfer that would delay their heartbeats and feeds for a long time. A ping
+/// costs it little, and a restore with an unknown outcome much.
+fn avoid_links(servers: &[DiscoveredEndpoint]) -> Vec<DiscoveredEndpoint> {
+    let mut servers = servers.to_vec();
+    for server in &mut servers {
+        server.is_last_resort |= server.has_heartbeat;
+        server.has_heartbeat = false;
+    }
+    servers
 }
 
 fn distrusted_relay() -> CallError {

@@ -2,7 +2,8 @@
 //!
 //! Each server holds one long poll against one server of each datacenter that it can reach directly. The poll returns
 //! changes to the peer's directory and to the peer's own links, or nothing after a heartbeat interval. An idle link is
-//! therefore almost silent, and is probed only when a heartbeat is late or a request has failed.
+//! therefore almost silent, and is probed only when a heartbeat is late or a request has failed. Forwarded requests
+//! prefer its connection, and rely on its heartbeats.
 //!
 //! ```text
 //!  dialer (one task per datacenter) ─▶ table ◀─ responder (calls from peers)
@@ -283,12 +284,14 @@ impl EndpointDiscovery for Links {
         let round_trip = link.and_then(|link| link.distance.round_trip);
         let last_contact = link.and_then(|link| link.last_contact);
         let linked_address = link.and_then(|link| link.endpoint()).map(|endpoint| endpoint.address);
+        let is_on_time = link.and_then(|link| link.heartbeat_deadline).is_some_and(|late| Instant::now() < late);
         let Some(entry) = table.entry(datacenter) else { return Vec::new() };
         let to_gateway = |(name, server): (&SmolStr, &WanServer)| DiscoveredEndpoint {
             name: name.to_string(),
             endpoint: NodeEndpoint { address: server.address, datacenter: datacenter.clone() },
             round_trip,
             responded_at: if linked_address == Some(server.address) { last_contact } else { None },
+            has_heartbeat: is_on_time && linked_address == Some(server.address),
             is_last_resort: server.tags.contains_key(TIE_BREAKER_TAG),
         };
         entry.gateways().map(to_gateway).collect()

@@ -3,7 +3,8 @@
 //! Reads go to the best node. If it is slow, a hedged request goes to a second node and the first response wins.
 //! Blocking queries and writes go to one node at a time, preceded by a ping if that node has not responded recently. A
 //! dead connection is thus detected within the contact timeout rather than after the full wait, and a write that hits
-//! one is known not to have been sent. Within a datacenter, writes prefer the leader.
+//! one is known not to have been sent. Within a datacenter, writes prefer the leader. Between datacenters, requests
+//! prefer the connection of the link, whose heartbeats replace the ping: see `link_preference`.
 //!
 //! A server without a leader reports that immediately for a ping, and after waiting for a leader for a request. The
 //! request was then not processed and goes to another server. Stale reads and open blocking queries also move to a
@@ -17,6 +18,7 @@
 
 mod catch_up;
 mod hedged_read;
+mod link_preference;
 mod liveness;
 mod outage_affinity;
 mod recovery;
@@ -47,6 +49,7 @@ use super::upload_rest::UploadRest;
 use crate::progress::transfer_time_max;
 
 use hedged_read::HedgedRead;
+use link_preference::LinkPermits;
 use liveness::{LivenessChecks, ServerLiveness, SilenceRule};
 use tracked_transport::{TrackedTransport, probe_until_healthy};
 use wait_monitor::WaitMonitors;
@@ -164,6 +167,7 @@ pub struct Balancer {
     transport: Arc<TrackedTransport>,
     probes: Mutex<JoinSet<()>>,
     hedge_permits: Semaphore,
+    link_permits: LinkPermits,
     wait_monitors: WaitMonitors,
     /// Set between datacenters.
     liveness: Option<Arc<LivenessChecks>>,
@@ -195,6 +199,7 @@ impl Balancer {
             transport,
             probes: Mutex::default(),
             hedge_permits: Semaphore::new(HEDGES_MAX),
+            link_permits: LinkPermits::new(),
             wait_monitors: WaitMonitors::default(),
             recovery_lock: tokio::sync::Mutex::new(()),
         }
@@ -261,6 +266,7 @@ impl Balancer {
                 if request.is_stale_discovery {
                     self.transport.affinity.lock().reorder(&mut order);
                 }
+                let _link_permit = self.prefer_link(&mut order, candidates, request);
                 let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
                 let routed = RoutedRequest { request, candidates, contact_timeout, silence };
                 if request.kind == RequestKind::Read {
@@ -465,7 +471,8 @@ impl Balancer {
     /// Returns whether a request that must not be lost can be sent to the node without a ping.
     fn is_proven(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>) -> bool {
         let has_responded = self.transport.health.lock().responded_recently(endpoint, Instant::now(), PING_EXEMPTION);
-        has_responded && !routed.silence.as_ref().is_some_and(|rule| rule.is_suspect(endpoint))
+        let is_suspect = self.liveness.as_ref().is_some_and(|checks| checks.is_suspect(endpoint));
+        (has_responded && !is_suspect) || self.is_proven_by_link(endpoint, routed)
     }
 
     /// Returns whether the node responds to a ping before it is silent. `until` applies within a datacenter.

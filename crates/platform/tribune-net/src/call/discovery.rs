@@ -34,6 +34,9 @@ pub struct DiscoveredEndpoint {
     /// When the node last responded to a call of the discovery itself, if that uses the same connection as requests.
     /// A response after the node's last failure ends its ejection.
     pub responded_at: Option<Instant>,
+    /// Whether discovery keeps a call open on that connection, whose heartbeats are on time and report a leader.
+    /// Requests between datacenters prefer such a node, and need no ping.
+    pub has_heartbeat: bool,
     /// Whether it ranks behind all other usable nodes, whatever their latency.
     pub is_last_resort: bool,
 }

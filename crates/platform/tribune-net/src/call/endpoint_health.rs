@@ -283,6 +283,18 @@ impl EndpointHealth {
         last.is_some_and(|last| now.saturating_duration_since(last) <= span)
     }
 
+    /// Returns whether the node has failed or reported having no leader at or after `time`, and has not recovered.
+    pub(crate) fn has_failed_since(&self, endpoint: &NodeEndpoint, time: Instant) -> bool {
+        let Some(score) = self.scores.get(endpoint) else { return false };
+        let has_failed = score.failing_since.is_some() && score.updated >= time;
+        has_failed || score.leaderless_at.is_some_and(|reported| reported >= time)
+    }
+
+    /// Returns whether the node was ejected and has not responded since, even if it may be tried again.
+    pub(crate) fn awaits_trial(&self, endpoint: &NodeEndpoint) -> bool {
+        self.scores.get(endpoint).is_some_and(|score| score.ejected_until.is_some())
+    }
+
     /// Returns the time since which the node has been failing, or `now` if it is healthy. Returns `None` if it refuses
     /// connections.
     pub(crate) fn silent_since(&self, endpoint: &NodeEndpoint, now: Instant) -> Option<Instant> {
@@ -429,6 +441,7 @@ mod tests {
             endpoint,
             round_trip: round_trip_ms.map(Duration::from_millis),
             responded_at: None,
+            has_heartbeat: false,
             is_last_resort: false,
         }
     }

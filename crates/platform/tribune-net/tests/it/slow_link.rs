@@ -95,6 +95,7 @@ async fn check_transfers(balancer: Balancer) {
         endpoint,
         round_trip: None,
         responded_at: None,
+        has_heartbeat: false,
         is_last_resort: false,
     }];
     let large = join_all([BODY_BYTES; 2].map(|bytes| echo(&balancer, &server, RequestKind::Write, bytes)));

@@ -22,6 +22,8 @@ use crate::node::request;
 use crate::pki::dc;
 
 const WAIT: Duration = Duration::from_secs(60);
+/// The server that the link is connected to.
+const LINKED: usize = 2;
 const KINDS: [RequestKind; 4] =
     [RequestKind::Read, RequestKind::Write, RequestKind::Wait(WAIT), RequestKind::Watch(WAIT)];
 
@@ -45,6 +47,7 @@ struct SimulatedLink {
     refuses_pings: bool,
     last_received: Option<Instant>,
     requests: usize,
+    pings: usize,
     disconnects: usize,
 }
 
@@ -71,6 +74,7 @@ impl NodeTransport for SimulatedLinks {
             }
             let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
             self.with(to, |link| link.requests += usize::from(path != "/ping"));
+            self.with(to, |link| link.pings += usize::from(path == "/ping"));
             // A cold connection needs a handshake.
             sleep(self.with(to, |link| link.round_trip * if link.last_received.is_some() { 1 } else { 4 }) + ms(work))
                 .await;
@@ -108,6 +112,7 @@ impl RemoteServers {
             endpoint: NodeEndpoint { address: SocketAddr::from(([10, 0, 0, 1], port)), datacenter: dc("dc2") },
             round_trip: Some(ms(10 + 100 * u64::from(port))),
             responded_at: None,
+            has_heartbeat: false,
             is_last_resort: false,
         };
         let balancer = Arc::new(Balancer::for_wan(links.clone(), request("/ping"), 1));
@@ -144,6 +149,33 @@ impl RemoteServers {
         assert!(self.send(RequestKind::Read, "/").await.unwrap().is_err(), "an earlier response does not readmit it");
         sleep(ms(1)).await;
         self.candidates[0].responded_at = Some(Instant::now());
+    }
+
+    /// Creates three servers that are 100 ms away. Only the last has a connection, which is that of the link.
+    async fn with_link() -> Self {
+        let mut servers = Self::new(3, false).await;
+        servers.links.0.lock().iter_mut().for_each(|link| link.round_trip = ms(100));
+        servers.candidates.iter_mut().for_each(|candidate| candidate.round_trip = Some(ms(100)));
+        servers.receive_heartbeat().await;
+        servers
+    }
+
+    async fn receive_heartbeat(&mut self) {
+        sleep(ms(1)).await;
+        self.links.0.lock()[LINKED].last_received = Some(Instant::now());
+        self.candidates[LINKED].responded_at = Some(Instant::now());
+        self.candidates[LINKED].has_heartbeat = true;
+    }
+
+    /// Returns the time that a successful request takes.
+    async fn time(&self, kind: RequestKind, path: &str) -> Duration {
+        let started = Instant::now();
+        self.send(kind, path).await.unwrap().unwrap();
+        started.elapsed()
+    }
+
+    fn linked(&self) -> SimulatedLink {
+        self.links.0.lock()[LINKED].clone()
     }
 
     fn total(&self, count: impl Fn(&SimulatedLink) -> usize) -> usize {
@@ -293,4 +325,88 @@ async fn repeated_readmissions_leave_one_probe() {
     }
     sleep(ms(5000)).await;
     assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_after_a_pause_takes_one_round_trip_on_the_link() {
+    for kind in KINDS {
+        let servers = RemoteServers::with_link().await;
+        for pause in [0, 100, 4000, 95_000] {
+            sleep(ms(pause)).await;
+            assert_eq!(servers.time(kind, "/").await, ms(100), "{kind:?} after {pause} ms");
+        }
+        assert_eq!(servers.linked().requests, 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_dies_between_heartbeats_loses_only_the_first_writes() {
+    let servers = RemoteServers::with_link().await;
+    servers.links.0.lock()[LINKED].stalled_until = Some(Instant::now() + WAIT);
+    let first = servers.send(RequestKind::Write, "/");
+    sleep(ms(600)).await;
+    servers.time(RequestKind::Write, "/").await;
+    assert!(matches!(first.await.unwrap(), Err(CallError::Unknown(_))));
+    assert_eq!((servers.linked().requests, servers.total(|link| link.requests)), (1, 2), "no write is repeated");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_counts_until_the_next_heartbeat_and_a_ping() {
+    let mut servers = RemoteServers::with_link().await;
+    servers.links.0.lock()[LINKED].is_stopping = true;
+    for _ in 0..2 {
+        servers.time(RequestKind::Write, "/").await;
+        servers.links.0.lock()[LINKED].refuses_pings = true;
+    }
+    assert_eq!(servers.linked().requests, 0);
+
+    servers.receive_heartbeat().await;
+    servers.time(RequestKind::Write, "/").await;
+    assert_eq!(servers.linked().requests, 0, "a heartbeat does not replace the ping of an ejected server");
+
+    servers.links.0.lock()[LINKED].refuses_pings = false;
+    sleep(ms(10_000)).await;
+    servers.receive_heartbeat().await;
+    assert_eq!((servers.time(RequestKind::Write, "/").await, servers.linked().requests), (ms(100), 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delayed_write_is_not_sent_without_a_ping() {
+    let servers = RemoteServers::with_link().await;
+    let write = servers.send(RequestKind::Write, "/");
+    tokio::time::advance(ms(3000)).await;
+    write.await.unwrap().unwrap();
+    assert_eq!((servers.linked().pings, servers.linked().requests), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_blocking_queries_are_spread_and_leave_the_link_to_writes() {
+    let servers = RemoteServers::with_link().await;
+    let mut queries = Vec::new();
+    for _ in 0..1000 {
+        queries.push(servers.send(RequestKind::Wait(WAIT), "/wait/50000"));
+        sleep(ms(5)).await;
+    }
+    sleep(ms(10_000)).await;
+    let held: Vec<usize> = servers.links.0.lock().iter().map(|link| link.requests).collect();
+    assert!(held[LINKED] < 200 && held.iter().sum::<usize>() == 1000, "{held:?}");
+    assert_eq!(servers.time(RequestKind::Write, "/").await, ms(100));
+    assert_eq!(servers.linked().requests, held[LINKED] + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_server_or_a_last_resort_is_not_preferred_for_its_link() {
+    let mut servers = RemoteServers::with_link().await;
+    servers.time(RequestKind::Write, "/wait/2000").await;
+    servers.time(RequestKind::Write, "/").await;
+    assert_eq!(servers.linked().requests, 1);
+
+    sleep(ms(4000)).await;
+    servers.time(RequestKind::Write, "/").await;
+    assert_eq!(servers.linked().requests, 2, "it may be fast again");
+
+    sleep(ms(4000)).await;
+    servers.candidates[LINKED].is_last_resort = true;
+    servers.time(RequestKind::Write, "/").await;
+    assert_eq!(servers.linked().requests, 2);
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info};
 use tribune_core::federation::{LinkState, NameConflict};
 use tribune_core::{Backoff, CallError, DatacenterName};
-use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
+use tribune_net::{EndpointDiscovery, NodeEndpoint, WAN_SILENCE_MAX};
 
 use super::exchange::LinkFailure;
 use super::table::{DatacenterLink, LinkHealth, PeerQuality};
@@ -135,6 +135,7 @@ impl Links {
                             () = self.poll(&endpoint, peer) => {}
                             () = async { sleep(PROBE_INTERVAL_MIN).await; wake.notified().await } => {}
                         }
+                        self.set_heartbeat_deadline(&datacenter, None);
                     }
                     None => {
                         failures += 1;
@@ -150,6 +151,13 @@ impl Links {
 
     fn read_link<T: Default>(&self, name: &DatacenterName, read: impl FnOnce(&DatacenterLink) -> T) -> T {
         self.0.table.read().links.get(name).map(read).unwrap_or_default()
+    }
+
+    /// Tells requests for how long they may rely on the link. No route depends on that, so no one is notified.
+    fn set_heartbeat_deadline(&self, datacenter: &DatacenterName, deadline: Option<Instant>) {
+        if let Some(link) = self.0.table.write().links.get_mut(datacenter) {
+            link.heartbeat_deadline = deadline;
+        }
     }
 
     pub(super) fn round_trip(&self, datacenter: &DatacenterName) -> Duration {
@@ -223,8 +231,13 @@ impl Links {
         let current = self.read_link(datacenter, |link| link.endpoint().cloned());
         let mut endpoints = endpoints_of(&self.0.table.read(), datacenter);
         let spread = (self.0.config.seed % endpoints.len().max(1) as u64) as usize;
-        let preferred = endpoints.iter().position(|it| Some(it) == current.as_ref()).unwrap_or(spread);
-        endpoints.rotate_left(preferred);
+        let preferred = endpoints.iter().position(|it| Some(it) == current.as_ref());
+        endpoints.rotate_left(preferred.unwrap_or(spread));
+        if preferred.is_none() {
+            // Requests avoid a tie-breaker, so they could not share a link to it.
+            let gateways = self.gateways(datacenter);
+            endpoints.sort_by_key(|endpoint| gateways.iter().any(|it| it.is_last_resort && it.endpoint == *endpoint));
+        }
 
         let attempt = async |endpoint: NodeEndpoint| {
             let started = Instant::now();
@@ -266,6 +279,9 @@ impl Links {
             let wait = if peer == PeerQuality::Current { heartbeat } else { RECHECK_INTERVAL };
             let started = Instant::now();
             let limit = wait + HEARTBEAT_GRACE + self.round_trip(datacenter);
+            if peer == PeerQuality::Current {
+                self.set_heartbeat_deadline(datacenter, Some(started + limit));
+            }
             let result = timeout(limit, self.exchange(transport, endpoint, wait, false)).await;
             if peer != PeerQuality::Current || !matches!(result, Ok(Ok(PeerQuality::Current))) {
                 return;

@@ -66,6 +66,8 @@ pub(super) struct DatacenterLink {
     pub(super) distance: LinkDistance,
     pub(super) last_contact: Option<Instant>,
     pub(super) heartbeat: Option<FeedHeartbeat>,
+    /// When the next heartbeat of a server with a leader is late. `None` while the link is being probed.
+    pub(super) heartbeat_deadline: Option<Instant>,
     /// The start of the first probe that failed since the link was last up.
     pub(super) failing_since: Option<Instant>,
     /// The servers that the peer itself last listed as alive.
@@ -127,6 +129,7 @@ impl DatacenterLink {
             distance: LinkDistance::default(),
             last_contact: None,
             heartbeat: None,
+            heartbeat_deadline: None,
             failing_since: None,
             live_servers: Vec::new(),
             reports: BTreeMap::new(),

@@ -28,6 +28,7 @@ mod network;
 mod oracle;
 mod random_run;
 mod restrictions;
+mod round_trips;
 mod scenarios;
 mod seeded_random;
 mod site;

@@ -65,6 +65,7 @@ impl EndpointDiscovery for AddressBook {
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
             responded_at: None,
+            has_heartbeat: false,
             is_last_resort: false,
         };
         remote.map(candidate).collect()

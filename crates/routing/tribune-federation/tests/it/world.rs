@@ -316,6 +316,7 @@ impl EndpointDiscovery for Everybody {
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
             responded_at: None,
+            has_heartbeat: false,
             is_last_resort: false,
         };
         matching.map(candidate).collect()

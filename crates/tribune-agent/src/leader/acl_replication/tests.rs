@@ -107,6 +107,7 @@ impl EndpointDiscovery for BothKnown {
             endpoint,
             round_trip: None,
             responded_at: None,
+            has_heartbeat: false,
             is_last_resort: false,
         }]
     }

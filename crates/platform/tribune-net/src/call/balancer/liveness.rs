@@ -87,6 +87,17 @@ impl LivenessChecks {
         SilenceRule { checks: Arc::clone(self), servers, limit: contact_timeout.max(WAN_SILENCE_MAX) }
     }
 
+    /// Returns whether the server's response to a ping is late.
+    pub(super) fn is_suspect(&self, endpoint: &NodeEndpoint) -> bool {
+        self.running_since(endpoint).is_some_and(|started| started.elapsed() >= self.late_after(endpoint))
+    }
+
+    /// Returns the time after which a response of this server is late.
+    fn late_after(&self, endpoint: &NodeEndpoint) -> Duration {
+        let usual = self.transport.health.lock().measured_round_trip(endpoint).unwrap_or_default();
+        (usual * HEDGE_FACTOR).clamp(HEDGE_AFTER, QUIET_MAX)
+    }
+
     /// Returns the start of the server's check, if one is in progress.
     fn running_since(&self, endpoint: &NodeEndpoint) -> Option<Instant> {
         self.checks.lock().get(endpoint).filter(|check| check.is_running()).map(|check| check.started)
@@ -130,11 +141,6 @@ impl SilenceRule {
         !self.checks.transport.health.lock().is_probed(endpoint)
     }
 
-    /// Returns whether the server's response to a ping is late.
-    pub(super) fn is_suspect(&self, endpoint: &NodeEndpoint) -> bool {
-        self.checks.running_since(endpoint).is_some_and(|started| started.elapsed() >= self.late_after(endpoint))
-    }
-
     /// Checks one server.
     pub(super) async fn check(&self, endpoint: &NodeEndpoint) -> ServerLiveness {
         wait_for_result(self.checks.start(endpoint, self.limit)).await
@@ -143,7 +149,7 @@ impl SilenceRule {
     /// Checks a server, and starts checking the others if its response is late.
     async fn check_with_others(&self, endpoint: &NodeEndpoint) -> ServerLiveness {
         let result = self.checks.start(endpoint, self.limit);
-        if let Ok(liveness) = timeout(self.late_after(endpoint), wait_for_result(result.clone())).await {
+        if let Ok(liveness) = timeout(self.checks.late_after(endpoint), wait_for_result(result.clone())).await {
             return liveness;
         }
         self.start_all_checks();
@@ -153,7 +159,7 @@ impl SilenceRule {
     /// Returns the first server that responds to a ping. The best one gets a head start.
     pub(super) async fn first_responsive(&self) -> Option<&NodeEndpoint> {
         let best = self.servers.first()?;
-        if timeout(self.late_after(best), self.check(best)).await == Ok(ServerLiveness::Responsive) {
+        if timeout(self.checks.late_after(best), self.check(best)).await == Ok(ServerLiveness::Responsive) {
             return Some(best);
         }
         let usable = self.servers.iter().filter(|server| self.is_usable(server));
@@ -210,17 +216,11 @@ impl SilenceRule {
         }
     }
 
-    /// Returns the time after which a response of this server is late.
-    fn late_after(&self, endpoint: &NodeEndpoint) -> Duration {
-        let usual = self.checks.transport.health.lock().measured_round_trip(endpoint).unwrap_or_default();
-        (usual * HEDGE_FACTOR).clamp(HEDGE_AFTER, QUIET_MAX)
-    }
-
     /// Completes when the server of a request that was sent at `sent` is silent. A blocking query is covered only until
     /// the first sign of life, and then by the server's wait monitor.
     async fn wait_until_lost(&self, endpoint: &NodeEndpoint, sent: Instant, blocks: bool) {
         if self.checks.running_since(endpoint).is_none() {
-            sleep(self.late_after(endpoint)).await;
+            sleep(self.checks.late_after(endpoint)).await;
         }
         if self.checks.transport.transport.last_received(endpoint).is_none_or(|last_contact| last_contact <= sent) {
             // Only a blocking query is expected to be quiet.
