@@ -17,6 +17,7 @@ use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATI
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
+use tribune_api::delta::DeltaBase;
 use tribune_api::query_parameters::{remove_false_flags, routed_path};
 use tribune_api::routes::ResponseFilter;
 use tribune_api::{ApiError, ApiRoute, EntrySettings, OriginAgent, headers};
@@ -31,6 +32,7 @@ use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
 use crate::middleware::peer_naming::PeerNaming;
 use crate::middleware::request_scope::check_request_scope;
 use crate::read::body_history::DELTA;
+use crate::read::mirror_base::MirrorBaseRequest;
 use crate::read::plan_cache::{PlanCache, allows_plan};
 use crate::read::rendering_pool::RenderingClient;
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
@@ -118,7 +120,7 @@ impl HttpService {
         };
 
         if let Some(client) = &gzip_for
-            && is_worth_compressing(&response)
+            && (is_worth_compressing(&response) || (is_inflated && response.headers().contains_key(DELTA)))
             && (takes_gzip || saves_round_trip(&response))
         {
             response = Box::pin(compress_response(response, client, is_inflated)).await;
@@ -163,6 +165,21 @@ impl HttpService {
         response.headers_mut().remove(TRANSLATE_ADDRESSES);
         self.insert_common_headers(response.headers_mut(), entered_here);
         response
+    }
+
+    /// Gives a read of another datacenter its response from this server's copy as an extension, if the copy has one.
+    /// That datacenter then sends only what differs.
+    pub async fn attach_mirror_base(&self, request: Request) -> Request {
+        let (mut head, body) = request.into_parts();
+        let mut local = Request::from_parts(head.clone(), Body::empty());
+        local.extensions_mut().insert(MirrorBaseRequest);
+        let route = ApiRoute::classify(&mut local);
+        let mut response = self.call_router(route, &head.method, &mut local).await;
+        if let Some(base) = response.extensions_mut().remove::<Arc<DeltaBase>>() {
+            debug!(bytes = base.body.len(), "asking for a delta because the mirror has the response");
+            head.extensions.insert(base);
+        }
+        Request::from_parts(head, body)
     }
 
     /// Responds to a request with an error, and discards its body.

@@ -12,6 +12,7 @@ pub(crate) mod federated_wait;
 pub(crate) mod list_filter;
 pub(crate) mod live_entries;
 pub(crate) mod lookup_counters;
+pub(crate) mod mirror_base;
 pub(crate) mod options;
 pub(crate) mod parsed_read;
 pub(crate) mod plan;

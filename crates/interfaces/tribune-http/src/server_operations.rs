@@ -89,6 +89,12 @@ pub trait ServerOperations: Send + Sync + 'static {
         self.remote_catalogs()
     }
 
+    /// Like [`ServerOperations::remote_catalogs`], for stale reads that must neither wait nor cause any call. `None` if
+    /// there are no such reads.
+    fn remote_catalogs_for_delta_bases(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        None
+    }
+
     /// Returns the status of all datacenters, and checks the links that have been quiet for a few seconds. If `waits`,
     /// the status includes the results of those checks.
     fn federation_status(&self, waits: bool) -> BoxFuture<'_, FederationStatus>;

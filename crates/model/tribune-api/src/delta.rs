@@ -10,6 +10,9 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
+use http::HeaderValue;
+
 /// Maximum size of a body that deltas apply to, in bytes. It bounds the memory for comparing and rebuilding bodies.
 pub const DELTA_BODY_BYTES_MAX: usize = 32 << 20;
 
@@ -27,6 +30,17 @@ const HEADER_BYTES: usize = 8;
 
 /// Size of an instruction without its literal.
 const INSTRUCTION_BYTES: usize = 12;
+
+/// A body that a node has, and names in a request so that it receives only what differs.
+#[derive(Debug, Clone)]
+pub struct DeltaBase {
+    /// The [name](crate::headers::DIGEST) of the uncompressed body.
+    pub digest: HeaderValue,
+    /// The body.
+    pub body: Bytes,
+    /// Whether `body` is compressed with gzip.
+    pub is_gzip: bool,
+}
 
 /// The ranges of a body that also occur in its base, in order and without overlaps.
 #[derive(Debug, Clone, PartialEq, Eq)]

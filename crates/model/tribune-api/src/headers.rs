@@ -48,7 +48,7 @@ pub const FORWARDED_FOR: &str = "x-forwarded-for";
 pub const TRANSLATE_ADDRESSES: &str = "x-consul-translate-addresses";
 /// Lists lint warnings about the rules of a stored policy.
 pub const POLICY_WARNINGS: &str = "x-tribune-policy-warnings";
-/// Between nodes: the [`DIGEST`] of the body that a client agent has, or 0.
+/// Between nodes: the [`DIGEST`] of the body that a client agent or another datacenter has, or 0.
 pub const DELTA_BASE: &str = "x-tribune-delta-base";
 /// Between nodes: the digest of the whole, uncompressed body, in response to [`DELTA_BASE`].
 pub const DIGEST: &str = "x-tribune-digest";

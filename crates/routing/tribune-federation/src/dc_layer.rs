@@ -10,7 +10,7 @@ use tracing::debug;
 use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, is_stale_remote_read};
 use tribune_api::request_token::vouched_token_or_anonymous;
 use tribune_api::{ApiRoute, EntrySettings, OriginAgent, QueryParameters};
-use tribune_core::federation::ALL_DATACENTERS;
+use tribune_core::federation::{ALL_DATACENTERS, DatacenterTrust};
 use tribune_core::{Authorizer, DatacenterName};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::target::{remote_datacenter, remote_query};
@@ -65,6 +65,32 @@ impl DcLayer {
         request.method() == Method::GET
             && is_stale_remote_read(ApiRoute::of(request), &query, settings.discovery_max_stale.is_some())
             && self.may_use_cache(query.datacenter().unwrap_or_default(), &query, request)
+    }
+
+    /// Returns whether the cache of remote services may have the response to a [remote](Self::is_remote) request, so
+    /// that the other datacenter need only confirm it. A blocking query waits for a response that the cache lacks.
+    pub fn may_have_copy(&self, request: &Request) -> bool {
+        if request.method() != Method::GET {
+            return false;
+        }
+        let Some(mut query) = remote_query(&self.own, request) else { return false };
+        // The other datacenter applies the consistency mode, whatever this one has.
+        query.remove("consistent");
+        query.remove("leader");
+        let is_blocking = query.get_non_empty("index").is_some_and(|index| index != "0");
+        if is_blocking || !is_stale_remote_read(ApiRoute::of(request), &query, true) {
+            return false;
+        }
+        let name = query.datacenter().unwrap_or_default();
+        self.is_trusted(name) && self.may_use_cache(name, &query, request)
+    }
+
+    /// Returns whether a datacenter is trusted. No other learns what this one has.
+    fn is_trusted(&self, name: &str) -> bool {
+        let (Some(forwarder), Ok(datacenter)) = (&self.forwarder, DatacenterName::new(name.to_lowercase())) else {
+            return false;
+        };
+        forwarder.topology().trust(&datacenter) == DatacenterTrust::Trusted
     }
 
     /// Handles a request that concerns other datacenters.

@@ -36,8 +36,8 @@ use tribune_rpc::calls::{CallRequest, decode_message, leaderless_error};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{
-    self, CLUSTER_HEADER, DEFAULT_TOKEN_HEADER, FROM_HEADER, ForwardedRequest, INFLATES_HEADER, RequestKind,
-    TO_CLUSTER_HEADER,
+    self, CLUSTER_HEADER, DEFAULT_TOKEN_HEADER, DELTA_BASE_HEADER, FROM_HEADER, ForwardedRequest, INFLATES_HEADER,
+    RequestKind, TO_CLUSTER_HEADER,
 };
 use tribune_rpc::forward::target::RequestTarget;
 use tribune_rpc::{NodeCall, NodeCaller};
@@ -326,7 +326,7 @@ impl Gateway {
             self.authorize_restore(request.headers()).await?;
         }
 
-        let kept = copy_headers(request.headers(), &[WITHHELD_HEADER, INFLATES_HEADER]);
+        let kept = copy_headers(request.headers(), &[WITHHELD_HEADER, INFLATES_HEADER, DELTA_BASE_HEADER]);
         let mut forwarded = tokio::select! {
             biased;
             collected = request::collect_request(target, request) => collected?.restore_via(&claims.via),

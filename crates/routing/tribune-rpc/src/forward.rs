@@ -4,6 +4,7 @@ mod buffered_response;
 pub(crate) mod cache;
 pub mod cache_refresher;
 mod cache_use;
+mod call_pace;
 mod delta_receiver;
 pub mod error;
 pub mod fetcher;

@@ -214,6 +214,10 @@ impl ServerOperations for ServerApi {
         Some(Arc::new(self.federation.as_ref()?.mirror.for_inspection()))
     }
 
+    fn remote_catalogs_for_delta_bases(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        Some(Arc::new(self.federation.as_ref()?.mirror.for_delta_bases()))
+    }
+
     fn federation_status(&self, waits: bool) -> BoxFuture<'_, FederationStatus> {
         Box::pin(async move {
             let Some(federation) = &self.federation else {

@@ -137,6 +137,9 @@ impl Backend {
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
             RequestDestination::Datacenter(datacenters) => {
+                if datacenters.may_have_copy(request) {
+                    *request = Box::pin(service.attach_mirror_base(take(request))).await;
+                }
                 let forward = async |request| datacenters.handle(request).await;
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }

@@ -27,6 +27,7 @@ use crate::error::Error;
 use crate::middleware::authorize::{authorize_again, authorize_cached, authorize_request};
 use crate::middleware::body_limit::{BodyLimit, collect_request, drain_refused_body};
 use crate::middleware::metrics::RouteMetrics;
+use crate::read::mirror_base::MirrorBaseRequest;
 use crate::read::plan_cache::RoutePlan;
 use crate::service_context::ServiceContext;
 
@@ -126,6 +127,10 @@ impl GuardedRoute {
 
     /// Runs the handler, and records its latency and its plan.
     fn handle(&mut self, access: RouteAccess, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
+        if request.extensions().get::<MirrorBaseRequest>().is_some() {
+            // This is only a step of a request that another datacenter serves.
+            return Box::pin(self.handler.call(request));
+        }
         let metrics = Arc::clone(&self.metrics);
         let started = Instant::now();
         let record = move |mut response: Response| {

@@ -1,4 +1,4 @@
-//! How a rendered body relates to its earlier versions, so that a client agent that has one of them receives a delta.
+//! How a rendered body relates to its earlier versions, so that a node that has one of them receives a delta.
 //!
 //! The earlier bodies are not kept, only positions. A version of a shared rendering may contain what a caller may not
 //! see, so every byte of content in a delta comes from the current body.

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::blocking::{CachedRendering, EFFECTIVE_CONSISTENCY, Renderer};
 use crate::read::cacheable_query::CacheableQuery;
+use crate::read::mirror_base::MirrorBaseRequest;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::parsed_read::ParsedRead;
 use crate::read::plan::{MirrorListing, PlanSource, ReadPlan};
@@ -63,6 +64,7 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
             server_context: context.shared_state(),
             options,
             wants_cached: requested.cached,
+            wants_base: parts.extensions.get::<MirrorBaseRequest>().is_some(),
             takes_gzip: takes_gzip(&parts.headers),
             cache_control,
             client: ReadingClient::of(&parts.extensions, &parts.headers),

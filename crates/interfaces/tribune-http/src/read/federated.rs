@@ -78,7 +78,8 @@ impl FederatedScope {
             }
             (Some(name), None) if name.eq_ignore_ascii_case(ALL_DATACENTERS) => Self::All,
             (Some(name), None) => {
-                let accepts_copy = read.requested.cached || read.options.consistency == ReadConsistency::Stale;
+                let accepts_copy =
+                    read.requested.cached || read.wants_base || read.options.consistency == ReadConsistency::Stale;
                 match DatacenterName::new(name.to_lowercase()) {
                     Ok(name) if accepts_copy => Self::Cached(name),
                     _ => return Err(ApiError::server_error(NO_PATH_TO_DATACENTER)),

@@ -5,6 +5,8 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tribune_api::ApiError;
+use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::headers::CacheControl;
 use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, Topic};
@@ -22,6 +24,8 @@ pub(crate) struct ParsedRead {
     pub(crate) options: EffectiveReadOptions,
     /// Whether the URL has `?cached`, even if `http_config.use_cache` is off.
     pub(crate) wants_cached: bool,
+    /// Whether the read is about to be forwarded, and only asks for a [base](crate::read::mirror_base).
+    pub(crate) wants_base: bool,
     pub(crate) takes_gzip: bool,
     /// The directives of a `?cached` request. Boxed because few requests have any, and blocking queries hold this.
     pub(super) cache_control: Option<Box<CacheControl>>,
@@ -56,7 +60,18 @@ impl ParsedRead {
     /// Returns the source of remote instances. Their datacenter counts the read as a use, unless it is the web UI's.
     pub(crate) fn remote_instances(&self) -> Option<Arc<dyn RemoteCatalogs>> {
         let server = &self.server;
+        if self.wants_base {
+            return server.remote_catalogs_for_delta_bases();
+        }
         if self.client.is_web_ui() { server.remote_catalogs_for_inspection() } else { server.remote_catalogs() }
+    }
+
+    /// Returns the source of remote nodes and lists of services, or the error for an unknown datacenter.
+    pub(crate) fn remote_lists(&self) -> Result<Arc<dyn RemoteCatalogs>, ApiError> {
+        if self.wants_base {
+            return self.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER));
+        }
+        self.require_remote_catalogs()
     }
 
     /// Returns the watch for a read of one other datacenter. A `?stale` one does not end with a partition, so only a

@@ -114,6 +114,7 @@ impl ReadPlan {
             server_context: Arc::clone(&plan.server_context),
             options,
             wants_cached: plan.wants_cached,
+            wants_base: false,
             takes_gzip: takes_gzip(request.headers()),
             // A request with this header never has a plan.
             cache_control: None,

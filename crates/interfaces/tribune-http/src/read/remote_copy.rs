@@ -21,6 +21,7 @@ use crate::read::content_index::describes_content;
 use crate::read::copy_wait::{CopyAgeVerdict, CopyObservation, CopyRequest, CopyStep, CopyWait};
 use crate::read::federated::FederatedResponse;
 use crate::read::federated_wait::issue_content_index;
+use crate::read::mirror_base::respond_with_base;
 use crate::read::parsed_read::ParsedRead;
 use crate::read::response_cache::RenderedJson;
 
@@ -62,6 +63,9 @@ pub(crate) async fn respond_from_copy<F>(
 where
     F: Future<Output = Result<Option<(FederatedResponse, CopyPosition)>, Error>>,
 {
+    if read.wants_base {
+        return Box::pin(render_base(read, evaluate(watch.caller))).await;
+    }
     if read.is_for_web_ui() && !read.wants_cached {
         return Ok(hand_back("the web UI shows a response as live", None));
     }
@@ -117,6 +121,16 @@ where
         let change = timeout_at(until, remote.wait_for_change(&watch, generation));
         let (_, renewed) = Box::pin(reauthorize_after(&*read.dc.authorizer, &watch.caller, change)).await?;
         watch.caller = renewed;
+    }
+}
+
+async fn render_base(
+    read: &ParsedRead,
+    evaluating: impl Future<Output = Result<Option<(FederatedResponse, CopyPosition)>, Error>>,
+) -> Result<Response, Error> {
+    match evaluating.await? {
+        Some((rendering, _)) => Ok(respond_with_base(read, &rendering).await),
+        None => Ok(StatusCode::NO_CONTENT.into_response()),
     }
 }
 

@@ -47,7 +47,7 @@ impl MirrorListing for NodeListing {
         datacenter: &'a DatacenterName,
     ) -> BoxFuture<'a, Result<Response, Error>> {
         Box::pin(async move {
-            let remote = read.require_remote_catalogs()?;
+            let remote = read.remote_lists()?;
             let watch = read.remote_watch(datacenter, Topic::Nodes);
             let evaluate = |caller| read_stale(read, &self, &*remote, datacenter, caller);
             respond_from_copy(read, &*remote, watch, evaluate).await

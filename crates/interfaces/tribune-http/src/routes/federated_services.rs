@@ -61,7 +61,7 @@ impl MirrorListing for ServiceListing {
         datacenter: &'a DatacenterName,
     ) -> BoxFuture<'a, Result<Response, Error>> {
         Box::pin(async move {
-            let remote = read.require_remote_catalogs()?;
+            let remote = read.remote_lists()?;
             let watch = read.remote_watch(datacenter, Topic::Services);
             let evaluate = |caller| read_copy(read, &self, &*remote, datacenter, caller);
             respond_from_copy(read, &*remote, watch, evaluate).await

@@ -4,6 +4,7 @@
 //! not respond in time, the read returns the cached data with its age. Only a `?stale` read takes stale data as
 //! proof that a name is absent.
 
+mod held;
 mod service_list;
 
 use std::sync::Arc;
@@ -165,6 +166,9 @@ impl CatalogMirror {
 
     /// Repeats a read after each call to the source or a sibling, until its result is final or its time is up.
     async fn wait_for<T>(&self, query: MirrorQuery<'_>, select: CopySelector<'_, T>) -> Result<T, CallError> {
+        if self.1 == MirrorReadPurpose::DeltaBase {
+            return Ok(self.read_held(query, select)?);
+        }
         // Most reads have nothing to wait for, and need no subscription.
         if let attempt @ MirrorAttempt { improves_until: None, .. } = self.attempt(query, select) {
             return self.finish(query, attempt);

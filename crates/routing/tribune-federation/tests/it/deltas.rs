@@ -1,9 +1,10 @@
-//! Tests that a client agent rebuilds responses from deltas.
+//! Tests that client agents, and servers that read another datacenter, rebuild responses from deltas.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -12,13 +13,13 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use tokio::sync::watch;
-use tribune_api::delta::{MatchList, body_checksum};
+use tribune_api::delta::{DeltaBase, MatchList, body_checksum};
 use tribune_api::headers;
 use tribune_core::NodeName;
 use tribune_rpc::forward::response_body::{RemoteBody, full_body};
 use tribune_rpc::{ForwardingConfig, Uplink};
 
-use crate::world::{Link, World, dc, ok_response};
+use crate::world::{Link, World, dc, get, ok_response, read};
 
 const HEALTH: &str = "/v1/health/service/web";
 /// The version for which the server sends a delta with a wrong checksum.
@@ -161,4 +162,52 @@ async fn a_rebuilt_response_to_a_blocking_query_is_the_fallback() {
     assert!(!fixture.check(&format!("{HEALTH}?index=2"), "identity", 3).await);
     fixture.world.link("dc1", Link::Cut);
     fixture.check(HEALTH, "identity", 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_in_a_row_reach_the_cache_without_a_pause_until_they_are_many() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    let uri = format!("{HEALTH}?cached");
+    fixture.check(&uri, "identity", 1).await;
+    for version in 2..10 {
+        fixture.version.send_replace(version);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        fixture.check(&uri, "identity", version).await;
+    }
+
+    let before = fixture.world.sent().len();
+    for version in 1000..1200 {
+        fixture.version.send_replace(version);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let calls = fixture.world.sent().len() - before;
+    assert!(calls <= 45, "{calls}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_of_another_datacenter_transfers_only_what_its_base_lacks() {
+    for is_relayed in [false, true] {
+        let world = World::default();
+        let (version, versions) = watch::channel(1);
+        let api = Router::new()
+            .fallback(move |request: axum::extract::Request| respond(request.map(|_| Bytes::new()), versions.clone()));
+        world.put_server("dc1", "home", Arc::default(), Router::new());
+        world.put_server("hub", "hub", Arc::default(), Router::new());
+        world.put_server("edge", "edge", Arc::default(), api);
+        if is_relayed {
+            world.topology("dc1").set_relays("edge", &["hub"]);
+        }
+
+        let forwarder = world.forwarder("dc1");
+        for (current, is_whole) in [(1, false), (2, false), (CORRUPT_VERSION, true)] {
+            version.send_replace(current);
+            let mut request = get(HEALTH);
+            let base = DeltaBase { digest: 1.into(), body: body_of(1).into(), is_gzip: false };
+            request.extensions_mut().insert(Arc::new(base));
+            let (status, head, body) = read(forwarder.handle(&dc("edge"), request).await).await;
+            assert!(status == 200 && body.into_bytes() == body_of(current), "version {current}");
+            assert!(!head.contains_key(headers::DELTA) && !head.contains_key(headers::DIGEST));
+            assert_eq!(world.take_response_bytes() > 400, is_whole, "version {current}, relayed: {is_relayed}");
+        }
+    }
 }

@@ -17,6 +17,7 @@ mod many_names;
 mod mirror;
 mod mirror_acls;
 mod newer_servers;
+mod overlapping_reads;
 mod prepared_queries;
 mod ranking;
 mod restriction;

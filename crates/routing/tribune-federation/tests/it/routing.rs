@@ -366,8 +366,8 @@ async fn burst_of_identical_reads_sends_few_requests() {
             }
             storms += 1;
         };
-        // Each response takes 50 ms, and requests that arrive meanwhile share the next one.
-        let limit = if uri.ends_with("cached") { 1 } else { 2 + elapsed.as_millis() / 50 };
+        // Each response takes 50 ms. At most 20 calls overlap, and further requests share the next one.
+        let limit = if uri.ends_with("cached") { 1 } else { 20 * (1 + elapsed.as_millis() / 50) };
         assert!(sent as u128 <= limit, "{uri}: {sent} in {elapsed:?}");
     }
 }

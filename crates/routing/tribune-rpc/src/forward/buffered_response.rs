@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use tokio::time::Instant;
+use tribune_api::delta::DeltaBase;
 use tribune_api::headers;
 use tribune_core::cache_rule::DataPosition;
 use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_body, is_leaderless};
@@ -37,6 +39,8 @@ pub(crate) struct ForwardedResponse {
     pub(crate) may_lag: bool,
     /// Whether the server has refused the request for lack of a leader or of data.
     pub(crate) is_leaderless: bool,
+    /// Whether only a delta was transferred.
+    pub(crate) is_rebuilt: bool,
     /// The value of [`headers::COPY_GAP`].
     pub(crate) copy_gap: Option<Duration>,
     /// The value of [`headers::SOURCES`].
@@ -81,11 +85,18 @@ impl ForwardedResponse {
             position,
             may_lag,
             is_leaderless,
+            is_rebuilt,
             copy_gap,
             sources,
             requested_at,
             received_at,
         })
+    }
+
+    /// Returns the body as the base of a delta, if its server has named it.
+    pub(super) fn to_delta_base(&self) -> Option<DeltaBase> {
+        let digest = self.digest.clone()?;
+        Some(DeltaBase { digest, body: self.body.clone(), is_gzip: self.headers.contains_key(CONTENT_ENCODING) })
     }
 
     /// Returns whether this is a transient error that carries no information about the resource.

@@ -4,12 +4,14 @@
 //! as its last fetch. What may replace an entry, and when it is served in an outage, follows
 //! [the rule for every cache](tribune_core::cache_rule).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use tokio::time::Instant;
 use tracing::debug;
+use tribune_api::delta::DeltaBase;
 use tribune_api::headers::{CacheControl, read_staleness};
 use tribune_core::DatacenterName;
 
@@ -77,7 +79,7 @@ pub(crate) type AgedResponse = (Arc<ForwardedResponse>, Duration);
 
 impl ForwardCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { entries: HashMap::new(), groups: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
+        Self { entries: HashMap::default(), groups: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the cached response if it is fresh enough for the client. Its age also depends on the last contact with
@@ -166,8 +168,13 @@ impl ForwardCache {
     }
 
     /// Returns the cached response as the base of a delta, whatever its age.
-    pub(crate) fn delta_base(&self, key: &ForwardCacheKey) -> Option<Arc<ForwardedResponse>> {
-        Some(self.entries.get(key)?.response.clone())
+    pub(crate) fn delta_base(&self, key: &ForwardCacheKey) -> Option<Arc<DeltaBase>> {
+        self.entries.get(key)?.response.to_delta_base().map(Arc::new)
+    }
+
+    /// Returns when the cached response has arrived.
+    pub(crate) fn received_at(&self, key: &ForwardCacheKey) -> Option<Instant> {
+        Some(self.entries.get(key)?.response.received_at)
     }
 
     fn get(
@@ -375,6 +382,7 @@ mod tests {
             position: Some(DataPosition::of_index(Index(7))),
             may_lag: true,
             is_leaderless: false,
+            is_rebuilt: false,
             copy_gap: None,
             sources: None,
             requested_at: Instant::now(),

@@ -1,5 +1,5 @@
-//! A client agent's side of delta encoding: names the body that it has, and rebuilds the server's response from a
-//! delta. Omits where bases are stored.
+//! The receiving side of delta encoding: names the body that this node has, and rebuilds the server's response from a
+//! delta. Omits where bases come from: a client agent's from its cache, and a server's from its mirror.
 //!
 //! This never serves a base on its own account. The status and the headers are the server's, and the body is the one
 //! that the server would have sent, so neither the age of a base nor its token's permissions matter.
@@ -15,20 +15,18 @@ use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::debug;
-use tribune_api::delta::{DELTA_BODY_BYTES_MAX, apply_delta, rebuilt_bytes};
+use tribune_api::delta::{DELTA_BODY_BYTES_MAX, DeltaBase, apply_delta, rebuilt_bytes};
 use tribune_api::headers;
 use tribune_core::DatacenterName;
 use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
 
-use crate::forward::buffered_response::ForwardedResponse;
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX};
-use crate::forward::request::{ForwardedRequest, RequestKind};
+use crate::forward::request::{DELTA_BASE_HEADER, ForwardedRequest, RequestKind};
 use crate::forward::response_body::full_body;
 
 pub(super) const DIGEST: HeaderName = HeaderName::from_static(headers::DIGEST);
 const DELTA: HeaderName = HeaderName::from_static(headers::DELTA);
-const DELTA_BASE: HeaderName = HeaderName::from_static(headers::DELTA_BASE);
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 /// Asks for the digest of a whole response.
 const NO_BASE: HeaderValue = HeaderValue::from_static("0");
@@ -63,6 +61,20 @@ impl DeltaReceiver {
         Self { held: Arc::new(Semaphore::new(held_bytes_max / MEMORY_UNIT_BYTES)), room }
     }
 
+    /// Sends a request, and asks for a delta if it carries a base of its own.
+    pub(super) async fn send_with_own_base(
+        &self,
+        transport: &dyn DatacenterTransport,
+        datacenter: &DatacenterName,
+        mut forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        match forwarded.delta_base.take() {
+            // Boxed, so that other requests hold no memory for it.
+            Some(base) => Box::pin(self.send(transport, datacenter, forwarded, Some(base), &ignore_head)).await,
+            None => transport.send(datacenter, forwarded).await,
+        }
+    }
+
     /// Sends a read and returns the whole response, with its digest if it can be a base. Calls `on_head` as soon as
     /// headers arrive.
     pub(crate) async fn send(
@@ -70,15 +82,14 @@ impl DeltaReceiver {
         transport: &dyn DatacenterTransport,
         datacenter: &DatacenterName,
         mut forwarded: ForwardedRequest,
-        base: Option<Arc<ForwardedResponse>>,
+        base: Option<Arc<DeltaBase>>,
         on_head: &(dyn Fn(&HeaderMap) + Sync),
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // The call keeps its base in memory even if the cache evicts it, so it asks for a delta only within a budget.
         if let Some(base) = base
-            && let Some(digest) = base.digest.clone()
             && let Some(_permit) = reserve(&self.held, base.body.len())
         {
-            forwarded.headers.insert(DELTA_BASE, digest);
+            forwarded.headers.insert(DELTA_BASE_HEADER, base.digest.clone());
             let response = transport.send(datacenter, forwarded.clone()).await?;
             on_head(response.headers());
             if !response.headers().contains_key(DELTA) {
@@ -92,7 +103,7 @@ impl DeltaReceiver {
                 }
                 Err(DeltaFailure::Mismatch) => {
                     metrics::counter!("tribune.stream.mismatches").increment(1);
-                    debug!(%datacenter, "fetching the whole response because the delta does not fit the cached one");
+                    debug!(%datacenter, "fetching the whole response because the delta does not fit its base");
                 }
                 Err(DeltaFailure::Unavailable) => {
                     debug!(%datacenter, "fetching the whole response because the delta was interrupted or too large");
@@ -104,7 +115,7 @@ impl DeltaReceiver {
             }
         }
 
-        forwarded.headers.insert(DELTA_BASE, NO_BASE);
+        forwarded.headers.insert(DELTA_BASE_HEADER, NO_BASE);
         let response = transport.send(datacenter, forwarded).await?;
         on_head(response.headers());
         Ok(response)
@@ -114,7 +125,7 @@ impl DeltaReceiver {
     async fn rebuild(
         &self,
         response: Response<RemoteBody>,
-        base: Arc<ForwardedResponse>,
+        base: Arc<DeltaBase>,
     ) -> Result<Response<RemoteBody>, DeltaFailure> {
         let (mut head, body) = response.into_parts();
         let delta = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
@@ -122,9 +133,9 @@ impl DeltaReceiver {
         let (body, is_gzip) = if !delta.is_empty() {
             let wants_gzip = head.headers.get(DELTA) == Some(&GZIP);
             (self.apply(base, delta, wants_gzip).await?, wants_gzip)
-        } else if head.headers.get(DIGEST) == base.digest.as_ref() {
+        } else if head.headers.get(DIGEST) == Some(&base.digest) {
             // An empty delta stands for the base itself.
-            (base.body.clone(), is_compressed(&base))
+            (base.body.clone(), base.is_gzip)
         } else {
             return Err(DeltaFailure::Mismatch);
         };
@@ -137,8 +148,8 @@ impl DeltaReceiver {
     }
 
     /// Applies a delta within the memory budget.
-    async fn apply(&self, base: Arc<ForwardedResponse>, delta: Bytes, wants_gzip: bool) -> Result<Bytes, DeltaFailure> {
-        let inflated = if is_compressed(&base) { inflated_bytes(&base.body) } else { 0 };
+    async fn apply(&self, base: Arc<DeltaBase>, delta: Bytes, wants_gzip: bool) -> Result<Bytes, DeltaFailure> {
+        let inflated = if base.is_gzip { inflated_bytes(&base.body) } else { 0 };
         let bytes = inflated + rebuilt_bytes(&delta).ok_or(DeltaFailure::Mismatch)?;
         let permit = reserve(&self.room, bytes).ok_or(DeltaFailure::Unavailable)?;
         let work = move || {
@@ -153,17 +164,15 @@ impl DeltaReceiver {
     }
 }
 
+pub(super) fn ignore_head(_: &HeaderMap) {}
+
 fn reserve(budget: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
     let units = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).ok()?;
     Arc::clone(budget).try_acquire_many_owned(units).ok()
 }
 
-fn is_compressed(response: &ForwardedResponse) -> bool {
-    response.headers.contains_key(CONTENT_ENCODING)
-}
-
-fn rebuild_body(base: &ForwardedResponse, delta: &[u8], wants_gzip: bool) -> Option<Bytes> {
-    let plain = if is_compressed(base) { Bytes::from(inflate(&base.body)?) } else { base.body.clone() };
+fn rebuild_body(base: &DeltaBase, delta: &[u8], wants_gzip: bool) -> Option<Bytes> {
+    let plain = if base.is_gzip { Bytes::from(inflate(&base.body)?) } else { base.body.clone() };
     let body = apply_delta(&plain, delta)?;
     drop(plain);
     if wants_gzip { deflate(&body).map(Bytes::from) } else { Some(body.into()) }

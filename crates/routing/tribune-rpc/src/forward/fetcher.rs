@@ -22,13 +22,14 @@ use crate::forward::buffered_response::ForwardedResponse;
 use crate::forward::cache::{CURRENT_AGE_MAX, DEFAULT_AGE_MAX, ForwardCache};
 use crate::forward::cache_refresher::CacheRefresher;
 use crate::forward::cache_use::{CacheUse, FetchMode, ShareableRequest};
+use crate::forward::call_pace::ResponseWeight;
 use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
 use crate::forward::response_key::{ForwardCacheKey, SharedFetchKey};
 use crate::forward::shared_fetch::{SharedFetch, SharedFetchCall, SharedFetchError, interrupted_read};
-use crate::forward::single_flight::{JoinPolicy, SingleFlight};
+use crate::forward::single_flight::{CallOverlap, JoinPolicy, SingleFlight};
 
 /// See [`ForwardingConfig::hold_timeout`].
 const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
@@ -39,6 +40,7 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
 pub(super) const MEMORY_UNIT_BYTES: usize = 16 << 10;
 /// An unshared response up to this size is buffered, so that it frees its stream whether or not the client reads it.
+/// Calls for a shared one may overlap.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 
 /// Sends requests to other datacenters, or to the servers of the local one.
@@ -128,8 +130,7 @@ pub struct ResponseFetcher {
     single_flight: SingleFlight<SharedFetchKey, SharedFetch>,
     /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
-    /// `None` on a server, because other datacenters send no deltas.
-    deltas: Option<DeltaReceiver>,
+    deltas: DeltaReceiver,
     refresher: CacheRefresher,
     config: ForwardingConfig,
 }
@@ -147,12 +148,10 @@ impl ResponseFetcher {
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
         let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
-        let deltas = if config.caches_catalog_responses {
-            Some(DeltaReceiver::new(config.cache_bytes_max, room.clone()))
-        } else {
-            None
-        };
-        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), deltas.clone(), &config);
+        let deltas = DeltaReceiver::new(config.cache_bytes_max, room.clone());
+        // A server takes its bases from its mirror, not from this cache.
+        let refresher_deltas = if config.caches_catalog_responses { Some(deltas.clone()) } else { None };
+        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), refresher_deltas, &config);
         let single_flight = SingleFlight::new();
         Self { transport, cache, single_flight, memory_permits: room, deltas, refresher, config }
     }
@@ -202,7 +201,8 @@ impl ResponseFetcher {
         forwarded: Arc<ForwardedRequest>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let kind = forwarded.kind;
-        let response = self.transport.send(datacenter, Arc::unwrap_or_clone(forwarded)).await?;
+        let forwarded = Arc::unwrap_or_clone(forwarded);
+        let response = self.deltas.send_with_own_base(&*self.transport, datacenter, forwarded).await?;
         let (mut head, body) = response.into_parts();
         head.headers = request::strip_hop_headers(head.headers);
         if let Some(bytes) = body.size_hint().exact()
@@ -429,7 +429,8 @@ impl ResponseFetcher {
         let call = SharedFetchCall {
             transport: self.transport.clone(),
             cache: self.cache.clone(),
-            deltas: if is_reusable { self.deltas.clone() } else { None },
+            deltas: self.deltas.clone(),
+            has_cached_base: is_reusable && self.config.caches_catalog_responses,
             memory_permits: self.memory_permits.clone(),
             datacenter: datacenter.clone(),
             forwarded: Arc::clone(forwarded),
@@ -438,11 +439,25 @@ impl ResponseFetcher {
             is_reusable,
             fresh_limits,
         };
-        let fetched = self.single_flight.run(&flight_key, join, move || async move { call.run().await }).await;
+        let run = move || async move { call.run().await };
+        let fetched = self.single_flight.join_or_overlap(&flight_key, join, self.overlap(forwarded), run).result.await;
         if matches!(fetched, Err(SharedFetchError::TooLong)) {
             debug!(%datacenter, "forwarding the request again because there is no room to buffer its response");
         }
         fetched
+    }
+
+    /// Returns whether a call waits for an identical one. That batches calls at little cost only within a datacenter.
+    fn overlap(&self, forwarded: &ForwardedRequest) -> CallOverlap<SharedFetch> {
+        let is_client_agent = self.config.caches_catalog_responses;
+        if !is_client_agent {
+            CallOverlap::Paced(weight_on_wan)
+        } else if forwarded.names_other_datacenter() {
+            // Only its server knows how much of a response has crossed the WAN.
+            CallOverlap::Paced(|_| ResponseWeight::Light)
+        } else {
+            CallOverlap::Avoided
+        }
     }
 
     /// Classifies a request. Returns `None` if its response must not be shared.
@@ -470,6 +485,14 @@ impl ResponseFetcher {
 pub(crate) fn read_age(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(headers::AGE).and_then(|value| value.to_str().ok()?.parse().ok());
     Duration::from_secs(seconds.unwrap_or(0))
+}
+
+fn weight_on_wan(fetched: &SharedFetch) -> ResponseWeight {
+    match fetched {
+        Ok(response) if response.is_rebuilt || response.body.len() <= SHORT_BYTES_MAX => ResponseWeight::Light,
+        Ok(_) | Err(SharedFetchError::TooLong) => ResponseWeight::Heavy,
+        Err(SharedFetchError::Failure(_)) => ResponseWeight::Light,
+    }
 }
 
 fn build_response(reply: &ForwardedResponse) -> Response<RemoteBody> {

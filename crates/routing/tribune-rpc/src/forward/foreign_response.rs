@@ -89,6 +89,8 @@ fn allowed_value(name: &HeaderName, value: &HeaderValue, is_trusted: bool) -> Op
         | headers::PROVISIONAL
         | headers::REASON
         | headers::RESULTS_FILTERED => true,
+        // Without these, a delta would pass for the whole body. No client receives them.
+        headers::DELTA | headers::DIGEST => true,
         // Only a trusted datacenter can speak about other datacenters, or about the caller's token.
         headers::SKIPPED_DATACENTERS | headers::UNREACHABLE => is_trusted,
         _ if !is_trusted && *name == FAILURE_HEADER && value != NOT_FEDERATED => {

@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
+use tribune_api::delta::DeltaBase;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::request_token::{
     TOKEN_PARAMETER, WITHHOLD_TOKEN_PARAMETER, bearer_token, find_token, token_header_value,
@@ -40,6 +41,8 @@ pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-cluste
 pub const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
 /// Offers another datacenter to inflate a compressed response.
 pub const INFLATES_HEADER: HeaderName = HeaderName::from_static(headers::INFLATES);
+/// Names the body that the sender has, so that it receives a delta.
+pub const DELTA_BASE_HEADER: HeaderName = HeaderName::from_static(headers::DELTA_BASE);
 /// The caller's token.
 pub const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
 /// Marks a request whose token is an agent's `default` token, so that limits treat it as anonymous. It is accepted
@@ -103,6 +106,8 @@ pub struct ForwardedRequest {
     pub origin: Option<Arc<OriginAgent>>,
     /// Whether the request waits for a server to become available.
     pub hold: HoldPolicy,
+    /// The response as this server's mirror has it, if the client's request has that as an extension.
+    pub delta_base: Option<Arc<DeltaBase>>,
 }
 
 /// Whether a client agent holds and retries a request while none of its servers responds.
@@ -131,6 +136,7 @@ impl ForwardedRequest {
         let mut query = ForwardedQuery::parse(head.uri.query().unwrap_or_default())?;
         let kind = request_kind(target.route(), &head.method, &query)?;
         let origin = head.extensions.get().cloned();
+        let delta_base = head.extensions.get().cloned();
         let has_default_token = head.headers.contains_key(DEFAULT_TOKEN_HEADER);
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
         if has_default_token {
@@ -141,7 +147,18 @@ impl ForwardedRequest {
         query.remove(TOKEN_PARAMETER);
         query.shorten_datacenter();
         let hold = hold_policy(target.route(), &head.method);
-        Ok(Self { method: head.method, target, query, headers, body, upload_rest: None, kind, origin, hold })
+        Ok(Self {
+            method: head.method,
+            target,
+            query,
+            headers,
+            body,
+            upload_rest: None,
+            kind,
+            origin,
+            hold,
+            delta_base,
+        })
     }
 
     /// Creates an internal call to another node.
@@ -158,6 +175,7 @@ impl ForwardedRequest {
             kind,
             origin: None,
             hold: HoldPolicy::WhilePaused,
+            delta_base: None,
         }
     }
 

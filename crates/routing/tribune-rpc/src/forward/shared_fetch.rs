@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -15,7 +15,7 @@ use tribune_net::{BodyError, CollectError, RemoteBody};
 use crate::forward::buffered_response::ForwardedResponse;
 use crate::forward::cache::ForwardCache;
 use crate::forward::cache_refresher::BACKOFF_MIN;
-use crate::forward::delta_receiver::DeltaReceiver;
+use crate::forward::delta_receiver::{DeltaReceiver, ignore_head};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX};
 use crate::forward::request::{ForwardedRequest, HoldPolicy};
@@ -25,8 +25,9 @@ use crate::forward::response_key::ForwardCacheKey;
 pub(super) struct SharedFetchCall {
     pub(super) transport: Arc<dyn DatacenterTransport>,
     pub(super) cache: Arc<Mutex<ForwardCache>>,
-    /// `None` if the response cannot be a delta.
-    pub(super) deltas: Option<DeltaReceiver>,
+    pub(super) deltas: DeltaReceiver,
+    /// Whether the cached response is the base of a delta, and the new one that of the next.
+    pub(super) has_cached_base: bool,
     pub(super) memory_permits: Arc<Semaphore>,
     pub(super) datacenter: DatacenterName,
     pub(super) forwarded: Arc<ForwardedRequest>,
@@ -101,11 +102,11 @@ impl SharedFetchCall {
 
     async fn send(&self) -> Result<Response<RemoteBody>, ForwardError> {
         let forwarded = ForwardedRequest { hold: self.hold, ..ForwardedRequest::clone(&self.forwarded) };
-        let Some(deltas) = &self.deltas else {
-            return self.transport.send(&self.datacenter, forwarded).await;
-        };
+        if !self.has_cached_base {
+            return self.deltas.send_with_own_base(&*self.transport, &self.datacenter, forwarded).await;
+        }
         let base = self.cache.lock().delta_base(&self.key);
-        deltas.send(&*self.transport, &self.datacenter, forwarded, base, &ignore_head).await
+        self.deltas.send(&*self.transport, &self.datacenter, forwarded, base, &ignore_head).await
     }
 
     /// Records the outcome of a fetch. Returns the cached response if it replaces that of a server that lags.
@@ -113,8 +114,7 @@ impl SharedFetchCall {
         match fetched {
             Ok(response) if response.status == StatusCode::OK => {
                 let mut cache = self.cache.lock();
-                let known = cache.delta_base(&self.key);
-                if known.is_some_and(|known| self.transport.has_changed_side_since(known.received_at)) {
+                if cache.received_at(&self.key).is_some_and(|known| self.transport.has_changed_side_since(known)) {
                     cache.remove(&self.key);
                 }
                 return cache.insert(&self.key, response.clone(), Instant::now());
@@ -137,8 +137,6 @@ impl SharedFetchCall {
         None
     }
 }
-
-fn ignore_head(_: &HeaderMap) {}
 
 pub(super) fn interrupted_read(reason: &CollectError<BodyError>) -> ForwardError {
     let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");

@@ -7,21 +7,24 @@
 //! ```
 //!
 //! A read that must observe all earlier writes joins only a call that has not started. A call is canceled when its last
-//! waiter is dropped.
+//! waiter is dropped. Calls to another datacenter need not wait for the call before: see [`CallPace`].
 
-use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, field};
 use tribune_trace::{RequestId, in_current_request};
+
+use crate::forward::call_pace::{CallPace, ResponseWeight};
 
 /// Maximum time that a gathering call waits for its predecessor before running concurrently with it.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(200);
@@ -36,6 +39,14 @@ pub(crate) enum JoinPolicy {
     NotStarted,
     /// Any call, including a running one.
     Any,
+}
+
+/// When a call starts while an identical one is running.
+pub(crate) enum CallOverlap<T> {
+    /// Once that has ended, or has taken too long.
+    Avoided,
+    /// After a small part of its duration, unless this function finds the responses heavy.
+    Paced(fn(&T) -> ResponseWeight),
 }
 
 type SharedCall<T> = Shared<BoxFuture<'static, T>>;
@@ -56,7 +67,9 @@ pub(crate) struct JoinedCall<T> {
 
 struct CallSlot<T: Clone> {
     gathering: Option<WeakCall<T>>,
+    /// The call that has started last.
     running: Option<WeakCall<T>>,
+    pace: CallPace,
     /// Total number of callers that have joined its calls.
     callers: u64,
 }
@@ -84,6 +97,16 @@ impl<T: Clone> CallSlot<T> {
         }
     }
 
+    /// Returns the call that a new one waits for, and the limit of that wait.
+    fn call_ahead(&self, overlap: &CallOverlap<T>) -> Option<(SharedCall<T>, Duration)> {
+        let delay = match overlap {
+            CallOverlap::Avoided => None,
+            CallOverlap::Paced(_) => self.pace.next_delay(Instant::now()),
+        };
+        let wait = delay.map_or(GATHER_TIME_MAX, |delay| delay.min(GATHER_TIME_MAX));
+        if wait.is_zero() { None } else { Some((self.running_call()?, wait)) }
+    }
+
     fn running_call(&self) -> Option<SharedCall<T>> {
         self.running.as_ref()?.result.upgrade()
     }
@@ -98,15 +121,7 @@ where
         Self { slots: Arc::default(), next_id: AtomicU64::new(0) }
     }
 
-    /// Returns the result of a joinable call for `key`, starting a new call if there is none.
-    pub(crate) async fn run<F>(&self, key: &K, join: JoinPolicy, call: impl FnOnce() -> F + Send + 'static) -> T
-    where
-        F: Future<Output = T> + Send + 'static,
-    {
-        self.join_or_start(key, join, call).result.await
-    }
-
-    /// Returns the call that [`Self::run`] waits for.
+    /// Returns a joinable call for `key`, starting a new call if there is none.
     pub(crate) fn join_or_start<F>(
         &self,
         key: &K,
@@ -116,8 +131,22 @@ where
     where
         F: Future<Output = T> + Send + 'static,
     {
+        self.join_or_overlap(key, join, CallOverlap::Avoided, call)
+    }
+
+    /// Like [`Self::join_or_start`], with a choice of when a new call starts.
+    pub(crate) fn join_or_overlap<F>(
+        &self,
+        key: &K,
+        join: JoinPolicy,
+        overlap: CallOverlap<T>,
+        call: impl FnOnce() -> F + Send + 'static,
+    ) -> JoinedCall<T>
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
         let mut slots = self.slots.lock();
-        let empty = || CallSlot { gathering: None, running: None, callers: 0 };
+        let empty = || CallSlot { gathering: None, running: None, pace: CallPace::default(), callers: 0 };
         let slot = slots.entry(key.clone()).or_insert_with(empty);
         slot.callers += 1;
         if let Some((result, started_by)) = slot.joinable_call(join) {
@@ -127,10 +156,10 @@ where
         }
 
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let ahead = slot.running_call();
+        let ahead = slot.call_ahead(&overlap);
         let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
         // The call has its own task, so that it does not depend on any one of its callers being polled.
-        let task = tokio::spawn(in_current_request(run_call(entry.clone(), ahead, call)));
+        let task = tokio::spawn(in_current_request(run_call(entry.clone(), ahead, overlap, call)));
         let result = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
         slot.gathering = result.downgrade().map(|result| WeakCall { id, result, started_by: RequestId::current() });
         JoinedCall { result, is_new: true }
@@ -146,21 +175,30 @@ async fn wait_for_call<K: Eq + Hash, T: Clone>(_guard: CallGuard<K, T>, task: Ab
     }
 }
 
-async fn run_call<K, T, F>(entry: CallEntry<K, T>, ahead: Option<SharedCall<T>>, call: impl FnOnce() -> F + Send) -> T
+async fn run_call<K, T, F>(
+    entry: CallEntry<K, T>,
+    ahead: Option<(SharedCall<T>, Duration)>,
+    overlap: CallOverlap<T>,
+    call: impl FnOnce() -> F + Send,
+) -> T
 where
     K: Eq + Hash,
     T: Clone + Send + Sync,
     F: Future<Output = T> + Send,
 {
     match ahead {
-        // The callers that arrive during one call all share the next.
-        Some(ahead) => {
-            let _ = tokio::time::timeout(GATHER_TIME_MAX, ahead).await;
+        // The callers that arrive during this wait all share the call.
+        Some((ahead, wait)) => {
+            let _ = tokio::time::timeout(wait, ahead).await;
         }
         None => gather_callers(&entry).await,
     }
     entry.mark_started();
-    call().await
+    let response = call().await;
+    if let CallOverlap::Paced(weigh) = overlap {
+        entry.note_response(weigh(&response));
+    }
+    response
 }
 
 /// Yields so that all callers whose tasks are ready can join.
@@ -199,6 +237,13 @@ impl<K: Eq + Hash, T: Clone> CallEntry<K, T> {
             && gathering.id == self.id
         {
             slot.running = slot.gathering.take();
+            slot.pace.note_start(self.id, Instant::now());
+        }
+    }
+
+    fn note_response(&self, weight: ResponseWeight) {
+        if let Some(slot) = self.slots.lock().get_mut(&self.key) {
+            slot.pace.note_response(self.id, weight, Instant::now());
         }
     }
 }
@@ -216,7 +261,8 @@ impl<K: Eq + Hash, T: Clone> Drop for CallGuard<K, T> {
                 *place = None;
             }
         }
-        if slot.gathering.is_none() && slot.running.is_none() {
+        slot.pace.note_end(*id);
+        if slot.gathering.is_none() && slot.pace.is_idle() {
             slots.remove(key);
         }
     }
@@ -229,6 +275,15 @@ mod tests {
     use super::*;
 
     const KEY: u8 = 7;
+
+    impl<T: Clone + Send + Sync + 'static> SingleFlight<u8, T> {
+        async fn run<F>(&self, key: &u8, join: JoinPolicy, call: impl FnOnce() -> F + Send + 'static) -> T
+        where
+            F: Future<Output = T> + Send + 'static,
+        {
+            self.join_or_start(key, join, call).result.await
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_callers_share_one_call() {

@@ -29,6 +29,8 @@ const UNKNOWN_NAMES_MAX: usize = 1024;
 pub(in crate::mirror) enum MirrorReadPurpose {
     Lookup,
     Inspection,
+    /// To tell the source what a forwarded read need not transfer.
+    DeltaBase,
 }
 
 /// What a reader accepts.
