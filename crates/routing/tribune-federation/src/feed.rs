@@ -1,22 +1,25 @@
 //! Serves `/rpc/feed`: the change stream from which another datacenter caches this one's services.
 //!
-//! A call waits for changes after its cursor and returns a summary of each changed service. The caller then requests
-//! the slices of those that it caches, each from its own cursor, and receives one page of the instances that changed.
-//! An idle call is therefore small however much is cached, a large service delays no other for longer than a page,
-//! and this server keeps no state between calls.
+//! A call waits for changes after its cursor. Each message of its response has a summary of each changed service, and
+//! the changed instances of those that the caller caches, if they are few. The response stays open for further changes,
+//! so each takes half a round trip.
+//!
+//! The caller requests any other slice from its own cursor, and receives one page of the instances that changed. An idle
+//! call is therefore small however much is cached, a large service delays no other for longer than a page, and this
+//! server keeps no state between calls.
 //!
 //! The caller applies the permissions of its clients itself, so [`CatalogAccess`] decides who may call.
 
+mod push_frames;
+mod pushed_slices;
+mod served_call;
 mod slice_pages;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::Response;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
@@ -25,16 +28,16 @@ use tribune_core::state::{
 };
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
-use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
+use tribune_rpc::calls::{encode_message, wait_ms};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::{CallRequest, NodeCall};
-use tribune_rpc_server::{RpcService, bounded_response};
+use tribune_rpc_server::RpcService;
 
+pub(crate) use self::push_frames::{FeedBodyPart, PushDecoder};
+use self::pushed_slices::PUSHED_SLICES_MAX;
+pub(crate) use self::pushed_slices::{NAMED_SLICES_MAX, PushTerms, PushedPages};
 use self::slice_pages::EncodedPages;
 pub(crate) use self::slice_pages::SlicePages;
-use crate::acl_replication::AclSource;
-use crate::recheck::RECHECK_INTERVAL;
 use crate::remote_caller::{CatalogAccess, RemoteCaller};
 use crate::topology::WanTopology;
 
@@ -51,7 +54,7 @@ pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
 pub(crate) const SLICE_BYTES_MAX: usize = 24 << 20;
 
 /// A request for the changes after a cursor.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct FeedRequest {
     pub(crate) cursor: Option<FeedCursor>,
@@ -82,6 +85,8 @@ pub(crate) struct FeedRequest {
     /// Whether the last call was denied. This one then waits for access.
     pub(crate) was_denied: bool,
     pub(crate) wait_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) push: Option<PushTerms>,
 }
 
 /// A position in a datacenter's changes.
@@ -150,6 +155,9 @@ pub(crate) struct FeedChanges {
     /// The index of the nodes, if the visible ones may have changed.
     pub(crate) nodes_index: Option<Index>,
     pub(crate) pages: SlicePages,
+    /// What has changed in slices since the cursor of the call, or of its previous message.
+    #[serde(default, skip_serializing_if = "PushedPages::is_empty")]
+    pub(crate) pushed: PushedPages,
 }
 
 /// The [`AclLag`] of a caller.
@@ -161,10 +169,11 @@ pub(crate) enum FeedLag {
 }
 
 /// The parts of a server that its feed is computed from.
-pub(crate) struct FeedSource<'a> {
-    pub(crate) rpc: &'a RpcService,
-    pub(crate) acls: &'a AclSource,
-    pub(crate) topology: &'a dyn WanTopology,
+pub(crate) struct FeedSource {
+    pub(crate) rpc: RpcService,
+    pub(crate) own: DatacenterName,
+    pub(crate) configured_primary: DatacenterName,
+    pub(crate) topology: Arc<dyn WanTopology>,
 }
 
 /// Why a call gets [`FeedResponse::Denied`] or [`FeedResponse::Behind`]. The reason is logged, not sent.
@@ -235,6 +244,9 @@ impl FeedChanges {
         if matches!(&self.lag, Some(FeedLag::Changed(lag)) if !lag.is_valid()) {
             return false;
         }
+        if self.pushed.len() > PUSHED_SLICES_MAX {
+            return false;
+        }
         let of_changed = self.changed.iter().map(|summary| summary.index);
         let of_removed = self.removed.iter().map(|(_, index)| *index);
         let others = [self.cursor.index, self.services_index, self.absent_index];
@@ -243,57 +255,11 @@ impl FeedChanges {
     }
 }
 
-impl FeedSource<'_> {
-    pub(crate) async fn handle_feed(
-        &self,
-        body: &[u8],
-        caller: &RemoteCaller,
-        peer: Option<ClientAddress>,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let mut request: FeedRequest = decode_message(body)?;
-        if let Some(peer) = peer {
-            self.report_reads(&request, caller, peer);
-        }
-
-        // The wait is cut into short rounds, because a loss of access or of the leader does not change the catalog.
-        let received = Instant::now();
-        loop {
-            let held = received.elapsed();
-            let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
-            let seen = match self.feed_view(&request, caller) {
-                Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    let lag = self.lag_of(&request, &view);
-                    return bounded_response(view.encode(request, held, lag).await?);
-                }
-                Ok(view) => {
-                    // The caller lacks nothing of this state, so the next round examines only later changes.
-                    request.cursor = Some(view.cursor);
-                    view.state.index()
-                }
-                // The caller knows that it is denied, and waits for access. No change of the catalog ends this round.
-                Err(FeedRefusal::Denied { may_keep_copy: true, .. }) if request.was_denied && !wait.is_zero() => {
-                    Index(u64::MAX)
-                }
-                Err(refusal) => return refusal.into_response(caller),
-            };
-
-            let due = Instant::now() + wait;
-            match self.rpc.discovery().wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
-                // A catalog that is shutting down returns at once.
-                Ok(state) if state.index() <= seen => {
-                    drop(state);
-                    tokio::time::sleep_until(due.min(Instant::now() + Duration::from_millis(50))).await;
-                }
-                Ok(_) => {}
-                Err(_) => return FeedRefusal::Behind("the catalog is unavailable").into_response(caller),
-            }
-        }
-    }
-
+impl FeedSource {
     /// Returns the ACL changes that a caller lacks. Only one that shares the ACLs may see them, or needs them.
     fn lag_of(&self, request: &FeedRequest, view: &FeedView) -> Option<FeedLag> {
         let (Some(reader), Some(_)) = (&request.acl_stamp, &view.default_policy) else { return None };
-        let AclSource { own, configured_primary, .. } = self.acls;
+        let Self { own, configured_primary, .. } = self;
         let stamp = view.log.acl_stamp(own, configured_primary);
         if !reader.covers(&stamp) && request.known_lag.as_ref() == Some(&stamp) {
             return Some(FeedLag::Unchanged);
@@ -333,7 +299,7 @@ impl FeedSource<'_> {
         }
 
         let authorizer = &**self.rpc.authorizer();
-        let primary = &self.acls.configured_primary;
+        let primary = &self.configured_primary;
         let default_policy = match caller.catalog_access(request.acl_origin.as_ref(), &log, authorizer, primary) {
             CatalogAccess::SharedAcls => authorizer.default_policy(),
             CatalogAccess::Public => None,
@@ -364,17 +330,6 @@ impl FeedSource<'_> {
     }
 }
 
-impl FeedRefusal {
-    fn into_response(self, caller: &RemoteCaller) -> Result<Response<RemoteBody>, ForwardError> {
-        let (response, reason) = match self {
-            Self::Denied { reason, may_keep_copy } => (FeedResponse::Denied { may_keep_copy }, reason),
-            Self::Behind(reason) => (FeedResponse::Behind, reason),
-        };
-        debug!(from = %caller.origin(), reason, "refusing a feed call");
-        bounded_response(encode_message(&response)?)
-    }
-}
-
 impl FeedView {
     fn is_visible(&self, service: &FoldedName) -> bool {
         let Some(consumer) = &self.consumer else { return true };
@@ -394,10 +349,10 @@ impl FeedView {
     }
 
     /// Returns the index of the nodes, if those that the caller sees may have changed after `known`.
-    fn nodes_index(&self, known: Index, summaries: &SummaryChanges) -> Option<Index> {
+    fn nodes_index(&self, known: Index, has_changed_services: bool) -> Option<Index> {
         if self.consumer.is_some() {
             // A restricted caller sees only the nodes of its services, and the topic of a service covers those.
-            return if *summaries == SummaryChanges::default() { None } else { Some(self.cursor.index) };
+            return has_changed_services.then_some(self.cursor.index);
         }
         let index = self.state.index_of(&Topic::Nodes);
         if index > known { Some(index) } else { None }
@@ -409,22 +364,14 @@ impl FeedView {
         let Some(changed) = self.state.services_changed_after(known) else { return true };
         self.is_leaderless
             || changed.iter().any(|service| self.is_visible(service))
-            || self.nodes_index(known, &SummaryChanges::default()).is_some()
+            || self.nodes_index(known, false).is_some()
     }
 
-    async fn encode(self, request: FeedRequest, held: Duration, lag: Option<FeedLag>) -> Result<Bytes, ForwardError> {
-        let is_small = request.wanted.is_empty() && request.cursor.is_some() && !request.starts_over;
-        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, lag)?)));
-        if is_small {
-            return encode();
-        }
-        // Encoding slices or all summaries would delay the other requests on this thread.
-        tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))
-    }
-
+    /// Returns the message for a request, with pages of the `pushed` slices unless the caller has to start over.
     fn into_changes(
         self,
         request: &FeedRequest,
+        pushed: &[(Topic, SliceCursor)],
         held: Duration,
         lag: Option<FeedLag>,
     ) -> Result<FeedChanges, ForwardError> {
@@ -452,6 +399,7 @@ impl FeedView {
         let removed = summaries.removed.iter().map(|name| (name.clone(), index_of(name))).collect();
 
         let has_checksum = request.wants_checksum && !is_full;
+        let has_changed_services = summaries != SummaryChanges::default();
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
@@ -460,12 +408,13 @@ impl FeedView {
             lag,
             acl_index: self.default_policy.map(|_| self.log.index_of(&Topic::GlobalAcl)),
             services_index: self.state.index_of(&Topic::Services).max(exports),
-            nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
+            nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, has_changed_services) },
             changed: summaries.changed,
             removed,
             absent_index,
             checksum: has_checksum.then(|| self.state.summary_checksum(exports, |service| self.is_visible(service))),
             pages: SlicePages::new(&self.pages(request)?, request.is_compressed)?,
+            pushed: if is_full { PushedPages::new() } else { self.pushed_pages(known, pushed)? },
             cursor: self.cursor,
         })
     }
@@ -473,9 +422,7 @@ impl FeedView {
     /// Returns a page of each of the first wanted slices.
     fn pages(&self, request: &FeedRequest) -> Result<EncodedPages, ForwardError> {
         let allows = |service: &FoldedName| self.is_visible(service);
-        let exports = self.cursor.exports.map(|index| SliceExports { index, allows: &allows });
         let nothing = State::without_services(Index(0));
-        let log = self.cursor.lineage.cluster.as_ref();
         let mut pages = Vec::new();
         let mut room = request.page_bytes.min(PAGE_BYTES_MAX);
         let mut served = BTreeSet::new();
@@ -489,9 +436,7 @@ impl FeedView {
                 Topic::Nodes => &*self.state,
                 _ => &nothing,
             };
-            // Exports hide the nodes without a service, which only a restriction that is in force may do.
-            let exports = if *topic == Topic::Nodes && self.consumer.is_none() { None } else { exports };
-            let query = SliceQuery { topic, cursor, bytes_max: room, exports, log };
+            let query = SliceQuery { bytes_max: room, ..self.slice_query(topic, cursor, &allows) };
             let page = encode_message(&state.view(&Authority::Unrestricted).slice_changes(query))?;
             room = room.saturating_sub(page.len());
             if page.len() <= SLICE_BYTES_MAX {
@@ -505,6 +450,19 @@ impl FeedView {
             }
         }
         Ok(pages)
+    }
+
+    /// Returns the query for all changes of a slice. `allows` is [`Self::is_visible`].
+    fn slice_query<'a>(
+        &'a self,
+        topic: &'a Topic,
+        cursor: &'a SliceCursor,
+        allows: &'a dyn Fn(&FoldedName) -> bool,
+    ) -> SliceQuery<'a> {
+        // Exports hide the nodes without a service, which only a restriction that is in force may do.
+        let index = if *topic == Topic::Nodes && self.consumer.is_none() { None } else { self.cursor.exports };
+        let exports = index.map(|index| SliceExports { index, allows });
+        SliceQuery { exports, log: self.cursor.lineage.cluster.as_ref(), ..SliceQuery::new(topic, cursor) }
     }
 
     /// A service that is not exported must look like one that does not exist.
@@ -535,7 +493,7 @@ mod tests {
             is_leaderless: false,
             default_policy: None,
         };
-        let mut changes = view.into_changes(&FeedRequest::default(), Duration::ZERO, None).unwrap();
+        let mut changes = view.into_changes(&FeedRequest::default(), &[], Duration::ZERO, None).unwrap();
         assert!(changes.is_valid());
         changes.services_index = Index(u64::MAX);
         assert!(!changes.is_valid());

@@ -344,11 +344,13 @@ impl Gateway {
 
         // A write that has begun ends by itself. Cutting it short would only hide its outcome from the client.
         let is_write = forwarded.kind == RequestKind::Write;
-        tokio::select! {
+        let response = tokio::select! {
             biased;
-            result = self.relay_or_serve(RequestSender { from, caller, claims, client }, forwarded) => result,
-            refusal = permit.evicted(&payer), if !is_write => Err(refusal),
-        }
+            result = self.relay_or_serve(RequestSender { from, caller, claims, client }, forwarded) => result?,
+            refusal = permit.evicted(&payer), if !is_write => return Err(refusal),
+        };
+        // The feed goes on in the body of its response.
+        Ok(if call == Some(NodeCall::Feed) { response.map(|body| permit.hold_during(body)) } else { response })
     }
 
     /// Returns the response that sends a request to another server or over another route, if it must take one.
@@ -485,7 +487,12 @@ impl Gateway {
             NodeCall::RootReport => self.acls.handle_root_report(caller.origin(), &forwarded.body).await?,
             NodeCall::KvCopy => self.forwarder.handle_kv_copy(&forwarded.body, caller).await?,
             NodeCall::Feed => {
-                let feed = FeedSource { rpc: &self.rpc, acls: &self.acls, topology: &**self.forwarder.topology() };
+                let feed = FeedSource {
+                    rpc: self.rpc.clone(),
+                    own: self.own.clone(),
+                    configured_primary: self.acls.configured_primary.clone(),
+                    topology: self.forwarder.topology().clone(),
+                };
                 feed.handle_feed(&forwarded.body, caller, client).await?
             }
             call => self.rpc.handle_datacenter(call, forwarded, delegated).await?,

@@ -13,12 +13,14 @@
 //!
 //! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
 //!
-//! The mirror gets a list before its slices. Until they arrive, a response has an index below the change that it lacks.
+//! A small change arrives with its records. Otherwise the mirror gets a list before its slices, and until they arrive, a
+//! response has an index below the change that it lacks.
 
 mod catalog_copy;
 mod datacenter;
 mod eviction;
 mod failure;
+mod feed_exchange;
 mod follower;
 mod mirrored_catalogs;
 mod permissions;

@@ -17,6 +17,7 @@ use crate::topology::WanTopology;
 pub(crate) const RESTRICTED_HEADER: HeaderName = HeaderName::from_static("x-tribune-restricted");
 
 /// The datacenter on whose behalf a request arrives.
+#[derive(Clone)]
 pub(crate) struct RemoteCaller {
     /// The datacenters that the request has passed, origin first. Never empty; the last is verified by its certificate.
     pub(crate) via: Vec<DatacenterName>,

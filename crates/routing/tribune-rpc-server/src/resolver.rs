@@ -20,8 +20,8 @@ use tribune_rpc::calls;
 use tribune_rpc::forward::error::ForwardError;
 use tribune_trace::log_hidden_instances;
 
-pub(crate) use self::watch::LookupOutcome;
-use self::watch::LookupWatch;
+pub(crate) use self::watch::{KnownLookup, LookupOutcome};
+use self::watch::{LookupWatch, ROUND_PACE};
 use crate::mirrored_catalogs::MirroredCatalogs;
 
 /// The [`Resolver`] of a server. Clones are cheap and share state.
@@ -283,7 +283,7 @@ impl Resolver for ServerResolver {
     }
 
     fn watch(&self, lookup: Lookup, token: TokenSecret) -> LookupUpdates {
-        let watch = LookupWatch { resolver: self.clone(), lookup, token, known: None };
+        let watch = LookupWatch { resolver: self.clone(), lookup, token, known: None, pace: ROUND_PACE };
         futures::stream::unfold(watch, |mut watch| async move { Some((watch.next_update().await, watch)) }).boxed()
     }
 }

@@ -15,7 +15,9 @@ mod provisional;
 use std::time::Duration;
 
 pub use changed_names::{ChangedNamesRequest, ChangedNamesResponse};
-pub use client::{EndpointTimeouts, call_endpoint, call_server, responded_at, send_call, wait_ms};
+pub use client::{
+    EndpointTimeouts, call_endpoint, call_server, finish_read, responded_at, send_call, start_read, wait_ms,
+};
 pub(crate) use client::{body_with_wait, fetch_reply};
 pub use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
 pub use lookup::{HeldLookupPart, LookupChanges, LookupRequest, LookupResponse, LookupVersion};

@@ -139,6 +139,11 @@ impl SliceChanges {
         self.is_reset
     }
 
+    /// Returns whether they start over, or are from the history that a subscriber at `position` follows.
+    pub fn applies_to(&self, position: Option<&SlicePosition>) -> bool {
+        self.is_reset || self.position.as_ref().zip(position).is_some_and(|(own, known)| own.lineage == known.lineage)
+    }
+
     /// Returns whether applying them also verifies the subscriber's records.
     pub fn has_checksum(&self) -> bool {
         self.checksum.is_some()
@@ -168,6 +173,23 @@ impl View<'_> {
         changes.checksum = (query.cursor.wants_checksum && changes.is_complete && !is_reset).then(|| scope.checksum());
         changes.position = Some(position);
         changes
+    }
+
+    /// Like [`View::slice_changes`], for a subscriber that has the slice as it was in the state with the index `known`.
+    /// The position in `query` is ignored. Returns `None` unless one page has all that the subscriber lacks.
+    pub fn slice_changes_after(self, known: Index, query: SliceQuery<'_>) -> Option<SliceChanges> {
+        let scope = SliceScope::new(self, query)?;
+        let now = scope.position();
+        let mut cursor = SliceCursor { position: None, wants_checksum: query.cursor.wants_checksum };
+        // The subscriber may have no slice of a service whose instances are all new.
+        let is_new = scope.service().is_some_and(|row| row.instances.values().all(|it| it.service.created > known));
+        if !is_new {
+            let pass = SlicePass { since: Some(known), after: None };
+            cursor.position = Some(SlicePosition { pass: Some(pass), ..now });
+            scope.resume(&cursor, &now)?;
+        }
+        let changes = self.slice_changes(SliceQuery { cursor: &cursor, ..query });
+        changes.is_complete.then_some(changes)
     }
 
     /// Returns whether [`View::slice_changes`] reads only the journal and the changed records, and not the whole slice.

@@ -7,7 +7,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use axum::body::Body;
 use http::{Response, StatusCode};
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tribune_core::DatacenterName;
@@ -122,6 +124,15 @@ impl GatewayLimits {
 }
 
 impl GatewayPermit {
+    /// Returns a body that holds the permit until it is dropped.
+    pub(crate) fn hold_during(self, body: Body) -> Body {
+        // Unlike `map_frame`, this keeps the length of the body.
+        Body::new(body.map_err(move |error| {
+            let _held = &self;
+            error
+        }))
+    }
+
     /// Returns the error for the request once it has to make room for another.
     pub(crate) async fn evicted(&self, from: &DatacenterName) -> ForwardError {
         match self {
@@ -213,6 +224,16 @@ mod tests {
         assert!(!exhaust(&limits, "dc3", Blocking { bytes: 1 << 20 }).is_empty());
         drop(ordinary);
         assert_eq!(exhaust(&limits, "dc2", Ordinary).len(), ORDINARY_REQUESTS_MAX);
+    }
+
+    #[test]
+    fn an_open_response_keeps_its_permit() {
+        let limits = GatewayLimits::default();
+        let mut permits = exhaust(&limits, "dc2", Internal);
+        let body = permits.pop().unwrap().hold_during(Body::empty());
+        assert!(exhaust(&limits, "dc2", Internal).is_empty());
+        drop(body);
+        assert_eq!(exhaust(&limits, "dc2", Internal).len(), 1);
     }
 
     #[test]

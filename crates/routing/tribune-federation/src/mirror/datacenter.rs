@@ -15,6 +15,7 @@
 
 mod bulk;
 mod calls;
+mod pushes;
 mod reads;
 mod saving;
 mod sibling_copy;
@@ -32,6 +33,7 @@ use tribune_rpc::FollowedSlice;
 use self::bulk::BulkSource;
 use self::calls::CallSchedule;
 pub(super) use self::calls::{AppliedPage, FeedCall, FeedCallOutcome, FeedCallPause, PAGE_BYTES_MIN, ReceivedChanges};
+pub(super) use self::pushes::PushedSlices;
 use self::reads::ReaderDemand;
 pub(super) use self::reads::{CopyAge, MirrorLookup, MirrorReadMode, MirrorReadPurpose};
 use self::saving::SaveProgress;
@@ -154,7 +156,7 @@ pub(super) enum MirrorEvent<'a> {
     LocalAcls(&'a LocalAclTerms),
     /// The local ACLs have all changes in the copy's lag.
     AclsCaughtUp,
-    /// The call from [`DatacenterMirror::start_call`] has ended.
+    /// The call from [`DatacenterMirror::start_call`] or [`DatacenterMirror::resume_wait`] has a message, or has failed.
     CallEnded(FeedCallOutcome),
     /// A sibling has responded to a request that was sent at this time.
     SiblingResponded(Box<SiblingCopy<FollowedSlice>>, Instant),
@@ -173,7 +175,7 @@ pub(super) enum MirrorEvent<'a> {
 /// What a mirror asks of its tasks.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MirrorAction {
-    /// Calls the feed now, in place of a call that is waiting.
+    /// Calls the feed now, beside or in place of a call that is waiting.
     CallSource,
     /// Asks the siblings for a newer copy.
     SearchSiblings,
@@ -476,10 +478,18 @@ impl DatacenterMirror {
         due
     }
 
+    fn has_room(&self) -> bool {
+        self.copy.bytes() < self.share
+    }
+
+    /// Returns whether services are cached without being read.
+    fn takes_unread(&self) -> bool {
+        self.is_followed_whole() && self.has_room()
+    }
+
     /// Returns the topics that are fetched only because the datacenter takes less than its share.
     fn unread(&self) -> impl Iterator<Item = &Topic> {
-        let has_room = self.is_followed_whole() && self.copy.bytes() < self.share;
-        let missing = if has_room { Some(self.copy.missing()) } else { None };
+        let missing = if self.takes_unread() { Some(self.copy.missing()) } else { None };
         missing.into_iter().flatten().filter(|topic| !self.demand.requested().contains(*topic))
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use tribune_core::Topic;
-use tribune_core::state::{SliceError, SlicePosition};
+use tribune_core::state::{SliceChanges, SliceError, SlicePosition};
 use tribune_rpc::FollowedSlice;
 use tribune_rpc::calls::decode_message;
 
@@ -114,7 +114,12 @@ impl CachedSlice {
 /// Returns the next version of a slice, which is empty if it must start over. Returns `None` if the slice is too large
 /// or the page is invalid.
 pub(super) fn apply_page(topic: &Topic, base: &FollowedSlice, page: Option<Bytes>) -> Option<FollowedSlice> {
-    match base.apply(topic, decode_message(&page?).ok()?) {
+    apply_changes(topic, base, decode_message(&page?).ok()?)
+}
+
+/// Like [`apply_page`], for a page that is decoded.
+pub(super) fn apply_changes(topic: &Topic, base: &FollowedSlice, changes: SliceChanges) -> Option<FollowedSlice> {
+    match base.apply(topic, changes) {
         Ok(next) if next.bytes() <= SLICE_BYTES_MAX => Some(next),
         Err(SliceError::Diverged) if base.cursor().position.is_some() => Some(FollowedSlice::default()),
         Ok(_) | Err(_) => None,

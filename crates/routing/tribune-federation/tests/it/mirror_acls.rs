@@ -10,6 +10,7 @@ use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, Remote
 use tribune_core::{Authority, CallError, FoldedName, Index, Topic};
 
 use crate::mirror::RunningMirror;
+use crate::pushed_changes::without_push_terms;
 use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror};
 use crate::world::{FakeStore, Link, World, dc};
 
@@ -88,7 +89,9 @@ impl SecondarySite {
 
     /// Makes a change whose summaries arrive with the waiting call, while the calls for its instances fail.
     async fn deliver_only_summaries(&self, write: impl FnOnce(&FakeStore)) {
-        sleep(SETTLE).await;
+        self.world.map_requests("far", without_push_terms);
+        // The waiting call has to end, because it has asked for pushes.
+        sleep(30 * SETTLE).await;
         self.world.link("dc2", Link::Closed);
         write(&self.primary);
         sleep(6 * SETTLE).await;
@@ -134,6 +137,24 @@ async fn data_travels_no_farther_than_revocation() {
     assert!(site.count("web", "revoked").await.is_err());
     site.partition().await;
     assert!(matches!(site.count("web", "kept").await, Ok((2, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_response_carries_a_revocation_and_ends_with_the_access() {
+    for is_denied in [false, true] {
+        let site = SecondarySite::start().await;
+        sleep(SETTLE).await;
+        site.primary.register("web", "pushed");
+        sleep(SETTLE).await;
+        // From here on, only the open response delivers anything.
+        site.world.link("dc2", Link::Closed);
+        if is_denied {
+            site.primary.apply(&FederationChange::SetAclOrigin(ClusterId("rebuilt".into())).into());
+        }
+        site.delete_token_and_register(2).await;
+        assert_eq!(site.count("web", "kept").await.unwrap().0, if is_denied { 2 } else { 3 });
+        assert_eq!(site.count("web", "revoked").await.is_ok(), is_denied);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ mod decisions;
 mod gateway;
 mod kill_switch;
 mod mirror_reader;
-mod network;
+pub(crate) mod network;
 mod oracle;
 mod random_run;
 mod restrictions;

@@ -8,10 +8,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Router;
 use bytes::Bytes;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body::Body;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tribune_core::state::ProvisionalCatalog;
@@ -111,6 +112,14 @@ impl World {
         let address = SocketAddr::from(([10, 0, 0, 1], 1000 + inside.hosts.len() as u16));
         let serve: Serve = Arc::new(move |request| Box::pin(serve(request)));
         inside.hosts.insert(address, FakeHost { name: name.into(), datacenter: dc(datacenter), serve });
+    }
+
+    /// Changes the body of each request before a node serves it.
+    pub(crate) fn map_requests(&self, name: &str, change: fn(Bytes) -> Bytes) {
+        let mut inside = self.0.lock().unwrap();
+        let host = inside.hosts.values_mut().find(|host| host.name == name).unwrap();
+        let serve = host.serve.clone();
+        host.serve = Arc::new(move |request| serve(request.map(change)));
     }
 
     /// Removes the nodes of a datacenter, so that the next one that is added replaces them.
@@ -239,6 +248,7 @@ impl World {
     }
 }
 
+#[derive(Clone)]
 struct WorldTransport {
     world: World,
     from: String,
@@ -252,6 +262,33 @@ impl WorldTransport {
         let wildcards = [("*".into(), host.name.clone()), ("*".into(), host.datacenter.to_string())];
         let link = ends.iter().chain(&wildcards).find_map(|end: &(String, String)| inside.links.get(end)).copied();
         (host, link.unwrap_or(Link::Up(Duration::from_millis(1))))
+    }
+
+    /// Returns once this many bytes of a response have arrived, which they never do over a link that is cut.
+    async fn receive(&self, from: &NodeEndpoint, name: &str, link: Link, bytes: u64) {
+        self.world.0.lock().unwrap().response_bytes += bytes;
+        *self.world.0.lock().unwrap().bytes_by_host.entry(name.into()).or_default() += bytes;
+        if let Link::Thin(rate) = link {
+            tokio::time::sleep(Duration::from_millis(1000 * bytes / rate)).await;
+        }
+        if self.route(from).1 == Link::Cut {
+            futures::future::pending::<()>().await;
+        }
+    }
+
+    /// Carries each part of a response that stays open. Its request is in flight until the body is dropped.
+    fn carry_parts(&self, from: &NodeEndpoint, body: RemoteBody, open: Open) -> RemoteBody {
+        let call = Arc::new((self.clone(), from.clone(), open));
+        let parts = BodyStream::new(body).and_then(move |part| {
+            let call = call.clone();
+            async move {
+                let (transport, from, _) = &*call;
+                let (host, link) = transport.route(from);
+                transport.receive(from, &host.name, link, part.data_ref().map_or(0, Bytes::len) as u64).await;
+                Ok(part)
+            }
+        });
+        remote_body(StreamBody::new(parts))
     }
 }
 
@@ -276,26 +313,22 @@ impl NodeTransport for WorldTransport {
             let sent =
                 Sent { to: host.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
             self.world.0.lock().unwrap().sent.push(sent);
-            let _open = Open::new(&self.world);
+            let open = Open::new(&self.world);
             let role = PeerRole::Server;
             let datacenter = dc(&self.from);
             request.extensions_mut().insert(PeerIdentity { role, datacenter, host: None, expires: UNIX_EPOCH });
             tokio::time::sleep(delay).await;
 
             let is_ping = request.uri().path() == "/rpc/ping";
+            let is_feed = request.uri().path() == "/rpc/feed";
             let response = (host.serve)(request).await;
-            let bytes = response.body().size_hint().lower();
-            self.world.0.lock().unwrap().response_bytes += bytes;
-            *self.world.0.lock().unwrap().bytes_by_host.entry(host.name.clone()).or_default() += bytes;
-            if let Link::Thin(rate) = link {
-                tokio::time::sleep(Duration::from_millis(1000 * bytes / rate)).await;
-            }
-            if self.route(to).1 == Link::Cut {
-                return futures::future::pending().await;
-            }
+            self.receive(to, &host.name, link, response.body().size_hint().lower()).await;
             if link == Link::OneWay && !is_ping {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 return Err(CallError::Unknown("the connection broke".into()));
+            }
+            if is_feed && response.body().size_hint().exact().is_none() {
+                return Ok(response.map(|body| self.carry_parts(to, body, open)));
             }
             Ok(response)
         })

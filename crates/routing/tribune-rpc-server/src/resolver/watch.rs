@@ -11,20 +11,23 @@ use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::federation::{FederatedRecords, RemoteWatch};
 use tribune_core::lookup::{Lookup, LookupPlan, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{NEAR_AGENT, NEAR_CLIENT};
+use tribune_core::state::SliceCursor;
 use tribune_core::{
     Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, ReadConsistency, State, Topic, Watch,
     WatchedTopics, reauthorize_after,
 };
+use tribune_rpc::BurstPace;
 use tribune_rpc::calls::{HeldLookupPart, LookupVersion, encode_message};
 use tribune_rpc::forward::cache_refresher::QUERY_WAIT;
 
 use super::{LookupFailure, ServerResolver};
 
-/// Minimum time between two evaluations of one lookup, because most changes do not affect its result.
-const ROUND_PAUSE: Duration = Duration::from_millis(50);
+/// The pace of the evaluations of one lookup. Under load they are batched, because most changes do not affect its
+/// result.
+pub(super) const ROUND_PACE: BurstPace = BurstPace::new(Duration::from_millis(50), 8);
 
-/// Minimum wait before a difference counts that no index orders. Servers may see other datacenters differently, and a
-/// caller that alternates between them must not spin.
+/// Minimum wait before a difference counts that no index orders, unless it has arisen here during the wait. Servers may
+/// see other datacenters differently, and a caller that alternates between them must not spin.
 const DIFFERENCE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Minimum wait before a change of the nodes or coordinates counts. They change often and mostly without effect.
@@ -75,14 +78,36 @@ pub(super) struct LookupWatch {
     pub(super) lookup: Lookup,
     pub(super) token: TokenSecret,
     pub(super) known: Option<LookupVersion>,
+    pub(super) pace: BurstPace,
+}
+
+/// What the caller of a lookup has.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct KnownLookup<'a> {
+    pub(crate) version: Option<LookupVersion>,
+    pub(crate) held: &'a [HeldLookupPart],
+    pub(crate) cursors: &'a [(DatacenterName, SliceCursor)],
+}
+
+impl KnownLookup<'_> {
+    /// Returns whether the mirror has given a result a change that the caller lacks.
+    fn lacks_remote_change(&self, lookup: &Lookup, update: &LookupUpdate) -> bool {
+        let Some(topic) = lookup.subject.topic(update.query().map(|query| &**query)) else { return false };
+        let mut mirrored = update.records.parts.iter().filter(|part| part.state.source_lineage().is_some());
+        mirrored.any(|part| {
+            let cursor = self.cursors.iter().find(|(datacenter, _)| *datacenter == part.datacenter);
+            cursor.is_some_and(|(_, cursor)| cursor.predates(part.state.index_of(&topic)))
+        })
+    }
 }
 
 impl LookupWatch {
     pub(super) async fn next_update(&mut self) -> Result<LookupUpdate, AuthorizeError> {
         // After a failure no version is known, so the next result is returned at once.
-        let known = self.known.take();
+        let known = KnownLookup { version: self.known.take(), ..KnownLookup::default() };
+        self.pace.pause().await;
         let caller = self.resolver.authorizer.authorize(&self.token).await?;
-        let (outcome, _) = self.resolver.resolve_when_changed(&self.lookup, known, &[], QUERY_WAIT, caller).await?;
+        let (outcome, _) = self.resolver.resolve_when_changed(&self.lookup, known, QUERY_WAIT, caller).await?;
         self.known = Some(outcome.version);
         Ok(outcome.update)
     }
@@ -94,17 +119,19 @@ impl ServerResolver {
     pub(crate) async fn resolve_when_changed(
         &self,
         lookup: &Lookup,
-        known: Option<LookupVersion>,
-        held: &[HeldLookupPart],
+        known: KnownLookup<'_>,
         wait: Duration,
         mut caller: Authority,
     ) -> Result<(LookupOutcome, Authority), LookupFailure> {
         let arrived = Instant::now();
+        let mut pace = ROUND_PACE;
+        // Whether this server has had the caller's result, so that any other is a later one.
+        let mut has_agreed = false;
         loop {
             let started = Instant::now();
             // Read before the evaluation, so that a change during it ends the wait below.
             let generation = self.mirror().map(|mirror| mirror.generation());
-            let outcome = Box::pin(self.evaluate(lookup, held, &caller)).await;
+            let outcome = Box::pin(self.evaluate(lookup, known.held, &caller)).await;
             // The rights must not be older than the state, and reading other datacenters may have taken seconds.
             let renewed = self.authorizer.renew(&caller).await?;
             let has_same_rights = renewed == caller;
@@ -115,8 +142,12 @@ impl ServerResolver {
             }
 
             let outcome = outcome?;
-            let pause = match known {
-                Some(known) => pause_before(outcome.version, known).unwrap_or(wait),
+            let pause = match known.version {
+                Some(version) => {
+                    has_agreed |= (outcome.version.index, outcome.version.hash) == (version.index, version.hash);
+                    let is_later = has_agreed || known.lacks_remote_change(lookup, &outcome.update);
+                    pause_before(outcome.version, version, is_later).unwrap_or(wait)
+                }
                 // The caller has nothing yet, so any result is new.
                 None => Duration::ZERO,
             };
@@ -135,7 +166,10 @@ impl ServerResolver {
             let change = Box::pin(self.wait_for_inputs(&inputs, generation, until));
             let (_, renewed) = reauthorize_after(&*self.authorizer, &caller, change).await?;
             caller = renewed;
-            sleep_until(due.min(started + ROUND_PAUSE)).await;
+            let next_round = due.min(started + pace.next_pause(started));
+            if Instant::now() < next_round {
+                sleep_until(next_round).await;
+            }
         }
     }
 
@@ -354,10 +388,12 @@ fn identify(part: &FoundRecords, topic: Option<&Topic>, is_planned_here: bool) -
 }
 
 /// Returns how long a caller that has `known` waits before it gets `version`, or `None` if it is not new.
-fn pause_before(version: LookupVersion, known: LookupVersion) -> Option<Duration> {
-    if version.index > known.index {
+/// `is_later` says that a difference is progress, although no local index shows that.
+fn pause_before(version: LookupVersion, known: LookupVersion, is_later: bool) -> Option<Duration> {
+    let differs = (version.index, version.hash) != (known.index, known.hash);
+    if version.index > known.index || (differs && is_later) {
         Some(Duration::ZERO)
-    } else if (version.index, version.hash) != (known.index, known.hash) {
+    } else if differs {
         Some(DIFFERENCE_PAUSE)
     } else if version.context > known.context {
         Some(CONTEXT_PAUSE)
@@ -410,7 +446,7 @@ fn plan_topics(lookup: &Lookup, plan: &LookupPlan) -> (WatchedTopics, &'static [
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::state::{RestoreMark, SliceCursor, SliceQuery, SliceReplica};
+    use tribune_core::state::{RestoreMark, SliceQuery, SliceReplica};
 
     use super::*;
 

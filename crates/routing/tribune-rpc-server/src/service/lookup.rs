@@ -19,7 +19,7 @@ use tribune_rpc::forward::response_body::RemoteBody;
 
 use super::RpcService;
 use super::slice::LARGE_SLICE_BYTES_MIN;
-use crate::resolver::{LookupFailure, LookupOutcome};
+use crate::resolver::{KnownLookup, LookupFailure, LookupOutcome};
 use crate::response::{bounded_response, refuse_caller};
 
 /// Where a lookup comes from.
@@ -62,12 +62,12 @@ impl RpcService {
         let wait_max = if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX };
         let wait = Duration::from_millis(request.wait_ms).min(wait_max);
         let resolver = if request.is_inspection { &self.resolver.for_inspection() } else { &self.resolver };
-        let (outcome, caller) =
-            match resolver.resolve_when_changed(&request.lookup, request.known, &request.held, wait, caller).await {
-                Ok(resolved) => resolved,
-                Err(LookupFailure::QueryToken) => return Err(ForwardError::unknown_query_token()),
-                Err(failure) => return refuse_caller(failure.into()),
-            };
+        let at_caller = KnownLookup { version: request.known, held: &request.held, cursors: &request.cursors };
+        let (outcome, caller) = match resolver.resolve_when_changed(&request.lookup, at_caller, wait, caller).await {
+            Ok(resolved) => resolved,
+            Err(LookupFailure::QueryToken) => return Err(ForwardError::unknown_query_token()),
+            Err(failure) => return refuse_caller(failure.into()),
+        };
 
         let LookupOutcome { update, version, kept, .. } = outcome;
         let shares_criteria = match update.query() {

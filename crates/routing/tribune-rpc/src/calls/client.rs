@@ -46,6 +46,23 @@ pub async fn call_server<Q: CallRequest>(
     send_call(transport, datacenter, forwarded).await
 }
 
+/// Like [`call_server`], for a read whose response may stay open. Returns its body once the head has arrived.
+pub async fn start_read<Q: CallRequest>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    request: &Q,
+    authority: &Authority,
+) -> Result<RemoteBody, ForwardError> {
+    let response = transport.send(datacenter, encode_call(request, authority)?).await?;
+    accepted_body(response, BODY_STALL_MAX).await
+}
+
+/// Collects and decodes what is left of a body from [`start_read`].
+pub async fn finish_read<A: DeserializeOwned>(body: RemoteBody) -> Result<A, ForwardError> {
+    let body = collect_reply(Response::new(body), RequestKind::Read, BODY_STALL_MAX).await?;
+    decode_reply(&body, RequestKind::Read)
+}
+
 /// Calls one particular node with the caller's authority. The call is never balanced, retried or held.
 pub async fn call_endpoint<Q: CallRequest>(
     transport: &dyn NodeTransport,
@@ -97,18 +114,23 @@ async fn collect_reply(
     kind: RequestKind,
     stall_max: Duration,
 ) -> Result<Bytes, ForwardError> {
-    let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, stall_max).await;
-    if !head.status.is_success() {
-        return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
-    }
-
-    body.map_err(|error| match error {
+    let body = accepted_body(response, stall_max).await?;
+    collect_body(body, RESPONSE_BYTES_MAX, stall_max).await.map_err(|error| match error {
         CollectError::TooLong(_) => {
             unusable(kind, StatusCode::PAYLOAD_TOO_LARGE, format!("more than {RESPONSE_BYTES_MAX} bytes"))
         }
         CollectError::TimedOut | CollectError::Broken(_) => unusable(kind, StatusCode::BAD_GATEWAY, error.to_string()),
     })
+}
+
+/// Returns the body of a response, or the error that it reports.
+async fn accepted_body(response: Response<RemoteBody>, stall_max: Duration) -> Result<RemoteBody, ForwardError> {
+    let (head, body) = response.into_parts();
+    if head.status.is_success() {
+        return Ok(body);
+    }
+    let text = collect_body(body, RESPONSE_BYTES_MAX, stall_max).await;
+    Err(ForwardError::from_rejection(&head, &text.unwrap_or_default()))
 }
 
 fn decode_reply<A: DeserializeOwned>(body: &[u8], kind: RequestKind) -> Result<A, ForwardError> {

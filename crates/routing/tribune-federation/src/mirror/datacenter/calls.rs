@@ -1,22 +1,25 @@
 //! The feed calls of a mirror: what the next one asks for, when it is made, and the state that its outcome leads to.
+//!
+//! A waiting call stays open for as long as it delivers all that the mirror needs. Each of its messages ends one call of
+//! the state machine, and so does the response to a confirmation, which is sent beside it.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tribune_core::{FoldedName, Topic};
-use tribune_rpc::{FollowedSlice, VERIFY_INTERVAL};
+use tribune_rpc::{BurstPace, FollowedSlice, VERIFY_INTERVAL};
 
 use super::bulk::{BulkSource, PageTransfer};
 use super::silence::SourceSilence;
-use super::{DatacenterMirror, FeedState, LocalAclTerms, MirrorAction};
+use super::{DatacenterMirror, FeedState, LocalAclTerms, MirrorAction, PushedSlices};
 use crate::feed::{FEED_WAIT_MAX, FeedCursor, PAGE_BYTES_MAX};
 use crate::mirror::catalog_copy::{CopyHeader, ServiceListUpdate};
 use crate::mirror::failure::FeedLoss;
 use crate::mirror::slice::CachedSlice;
 
-/// Minimum interval between calls unless a reader waits. It batches the changes of a busy datacenter, and limits the
-/// work that a hostile one can cause.
-const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The pace of calls unless a reader waits. It batches the changes of a busy datacenter that responds once per call,
+/// and limits the work that a hostile one can cause.
+const CALL_PACE: BurstPace = BurstPace::new(Duration::from_millis(200), 8);
 
 /// Delay after a failed call. A call to a datacenter that is known to be unreachable fails without any traffic.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -26,7 +29,7 @@ const PAGE_BYTES_FIRST: usize = 128 << 10;
 pub(in crate::mirror) const PAGE_BYTES_MIN: usize = 32 << 10;
 
 /// Pages grow while they take less than the first time, and shrink while they take more than the second. Other
-/// changes and confirmations wait for one page.
+/// changes and confirmations wait for one page. A push that takes longer ends its call, because more are queuing.
 const PAGE_TIME_MIN: Duration = Duration::from_millis(500);
 const PAGE_TIME_MAX: Duration = Duration::from_millis(1500);
 
@@ -42,9 +45,12 @@ pub(in crate::mirror) struct FeedCall {
     pub(in crate::mirror) page_bytes: usize,
     pub(in crate::mirror) read: Vec<FoldedName>,
     pub(in crate::mirror) starts_over: bool,
-    pub(in crate::mirror) wants_checksum: bool,
+    /// The time until the list is due for a verification.
+    pub(in crate::mirror) checksum_after: Duration,
     pub(in crate::mirror) was_denied: bool,
     pub(in crate::mirror) blocks: bool,
+    /// Set for a new call that waits.
+    pub(in crate::mirror) pushed: Option<PushedSlices>,
 }
 
 /// How a call has ended.
@@ -84,8 +90,15 @@ pub(in crate::mirror) enum FeedCallPause {
 #[derive(Debug)]
 pub(super) struct CallSchedule {
     in_flight: Option<CallInFlight>,
-    /// The ACLs in the latest call, and when it started.
+    /// The ACLs in the latest call that was not sent beside another, and when it started.
     sent_acls: Option<(LocalAclTerms, Instant)>,
+    /// Whether services were cached without being read when it started.
+    took_unread: bool,
+    /// Whether the last changes have arrived later than a page may.
+    is_congested: bool,
+    pace: BurstPace,
+    /// When the pace allows the next call.
+    allowed_at: Option<Instant>,
     /// When a call was first requested that has yet to end.
     requested_at: Option<Instant>,
     next: NextCall,
@@ -101,7 +114,6 @@ struct CallInFlight {
     started: Instant,
     cursor: Option<FeedCursor>,
     wanted: usize,
-    wants_checksum: bool,
     blocks: bool,
 }
 
@@ -121,6 +133,10 @@ impl CallSchedule {
         Self {
             in_flight: None,
             sent_acls: None,
+            took_unread: false,
+            is_congested: false,
+            pace: CALL_PACE,
+            allowed_at: None,
             requested_at: None,
             next: NextCall::Retry(Duration::ZERO),
             pause: FeedCallPause::Skipped,
@@ -158,28 +174,60 @@ impl DatacenterMirror {
         }
         let is_retry = matches!(self.calls.next, NextCall::Retry(_));
         let blocks = !is_retry && bases.is_empty() && !self.is_call_requested();
-        let wants_checksum = self.calls.verified_at.is_none_or(|at| now - at >= VERIFY_INTERVAL);
+        self.calls.sent_acls = Some((self.acls.clone(), now));
+        self.calls.took_unread = self.takes_unread();
+        self.calls.allowed_at = Some(now + self.calls.pace.next_pause(now));
+        let read = self.take_read_services(now);
+        let pushed = blocks.then(|| self.pushed_slices());
+        FeedCall { pushed, ..self.begin_call(bases, read, blocks, now) }
+    }
+
+    /// Returns the next call while a waiting one is open, or `None` if that has to be replaced. One that blocks stands
+    /// for the next message of the open call. Any other is sent beside it.
+    pub(in crate::mirror) fn resume_wait(&mut self, now: Instant) -> Option<FeedCall> {
+        let has_same_acls = self.calls.sent_acls().is_some_and(|(sent, _)| *sent == self.acls);
+        let has_same_terms = has_same_acls && self.calls.took_unread == self.takes_unread();
+        // A confirmation alone shows that a name is absent.
+        let lacks_slices = self.unread().next().is_some() || self.due().iter().any(|topic| !self.is_absent(topic));
+        let keeps_up = self.is_live() && !self.calls.is_congested;
+        if !has_same_terms || lacks_slices || !keeps_up {
+            return None;
+        }
+        let read = self.take_read_services(now);
+        let blocks = read.is_empty() && !self.is_call_requested();
+        Some(self.begin_call(Vec::new(), read, blocks, now))
+    }
+
+    fn begin_call(
+        &mut self,
+        bases: Vec<(Topic, FollowedSlice)>,
+        read: Vec<FoldedName>,
+        blocks: bool,
+        now: Instant,
+    ) -> FeedCall {
         if !blocks {
             self.silence.begin(now);
         }
-
         let cursor = self.copy.cursor().cloned();
-        self.calls.in_flight = Some(CallInFlight { started: now, cursor, wanted: bases.len(), wants_checksum, blocks });
-        self.calls.sent_acls = Some((self.acls.clone(), now));
+        self.calls.in_flight = Some(CallInFlight { started: now, cursor, wanted: bases.len(), blocks });
         FeedCall {
             header: self.copy.header().cloned(),
             acls: self.acls.clone(),
             bases,
-            page_bytes,
-            read: self.take_read_services(now),
+            page_bytes: self.calls.page_bytes,
+            read,
             starts_over: self.copy.has_diverged(),
-            wants_checksum,
+            checksum_after: self
+                .calls
+                .verified_at
+                .map_or(Duration::ZERO, |at| VERIFY_INTERVAL.saturating_sub(now - at)),
             was_denied: self.is_denied(),
             blocks,
+            pushed: None,
         }
     }
 
-    /// Returns whether a waiting call has to be replaced.
+    /// Returns whether a call that does not block is needed.
     pub(in crate::mirror) fn is_call_requested(&self) -> bool {
         self.calls.requested_at.is_some()
     }
@@ -247,8 +295,6 @@ impl DatacenterMirror {
         if matches!(next, NextCall::Retry(_)) {
             // The source may return from a failure with other data.
             self.calls.verified_at = None;
-        } else if call.wants_checksum {
-            self.calls.verified_at = Some(now);
         }
 
         // A slow page with more to come suggests a thin line, which only one server should use.
@@ -261,10 +307,10 @@ impl DatacenterMirror {
         let ends_round = !is_unfinished && !self.defers_bulk();
         self.actions.push(MirrorAction::WakeReaders { ends_round });
 
-        let batching = BATCH_INTERVAL.saturating_sub(page.took);
+        let batching = self.calls.allowed_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         self.calls.pause = match next {
             NextCall::Retry(pause) => FeedCallPause::Exactly(pause),
-            // A blocking call reports only which services have changed.
+            // A blocking call has reported a change without its page.
             NextCall::Poll if call.blocks && !self.wanted(1).is_empty() => FeedCallPause::Skipped,
             // The readers of a slice that a sibling is fetching would otherwise cause calls without a pause.
             NextCall::Poll if self.defers_bulk() => FeedCallPause::Exactly(batching),
@@ -322,9 +368,12 @@ impl DatacenterMirror {
         if !is_full && let Some(expected) = checksum {
             self.copy.verify(expected);
         }
+        if is_full || checksum.is_some() {
+            self.calls.verified_at = Some(now);
+        }
 
         let has_omitted_slices = pages.len() < call.wanted;
-        let was_request_full = pages.len() == self.calls.page_bytes / SLICE_BYTES_MIN;
+        let was_request_full = call.wanted == self.calls.page_bytes / SLICE_BYTES_MIN;
         let has_partial_slice = pages.iter().any(|page| matches!(&page.next, Some(next) if !next.is_complete()));
         for page in pages {
             self.store_page(page, now);
@@ -341,6 +390,8 @@ impl DatacenterMirror {
         }
         self.state = FeedState::Live;
         self.confirmed_at = as_of;
+        self.calls.is_congested = now - as_of > PAGE_TIME_MAX;
+        self.note_absences(now);
         // After a full list of services, all their slices remain to be fetched.
         let is_unfinished = is_full || has_omitted_slices || was_request_full || has_partial_slice;
         if is_unfinished { NextCall::Continue } else { NextCall::Poll }
@@ -350,7 +401,7 @@ impl DatacenterMirror {
     fn is_superseded(&self, call: &CallInFlight, list: &ServiceListUpdate) -> bool {
         let Some(held) = self.copy.cursor() else { return false };
         // A full list does not build on the cursor of the call, so it applies unless it is older than the copy.
-        call.cursor.as_ref() != Some(held) && (!list.is_full || held.is_ahead_of(&list.header.cursor))
+        held.is_ahead_of(&list.header.cursor) || (call.cursor.as_ref() != Some(held) && !list.is_full)
     }
 
     fn store_page(&mut self, AppliedPage { topic, next, bytes }: AppliedPage, now: Instant) {

@@ -243,10 +243,20 @@ impl DatacenterMirror {
 
     /// Ends the request for a topic, and protects its slice from eviction until its reader has it.
     pub(super) fn note_delivery(&mut self, topic: &Topic, now: Instant) {
+        if !self.demand.requested.remove(topic) {
+            return;
+        }
         self.demand.looked_up.remove(topic);
-        let was_requested = self.demand.requested.remove(topic);
-        if was_requested && let Some(usage) = self.copy.usage_mut(topic) {
+        if let Some(usage) = self.copy.usage_mut(topic) {
             usage.last_use = Some(now);
+        }
+    }
+
+    /// Ends the requests for the names that a confirmed list lacks.
+    pub(super) fn note_absences(&mut self, now: Instant) {
+        let absent: Vec<Topic> = self.demand.requested.iter().filter(|topic| self.is_absent(topic)).cloned().collect();
+        for topic in &absent {
+            self.note_delivery(topic, now);
         }
     }
 
@@ -304,7 +314,7 @@ impl DatacenterMirror {
         Some(CopyAge { elapsed, is_current, contact: self.contact(now) })
     }
 
-    fn is_absent(&self, topic: &Topic) -> bool {
+    pub(super) fn is_absent(&self, topic: &Topic) -> bool {
         matches!(topic, Topic::Service(_)) && self.copy.index_of(topic).is_none()
     }
 

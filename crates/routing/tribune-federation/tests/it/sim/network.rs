@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body::{Body, Frame};
@@ -336,6 +337,7 @@ impl Network {
             }
             arrived.end();
             let (serve, request) = self.arrive(ends, request)?;
+            let is_feed = request.uri().path() == "/rpc/feed";
             let response = tokio::select! {
                 biased;
                 // Each waiter detects the failure at its own end.
@@ -348,6 +350,9 @@ impl Network {
                 return None;
             }
             self.0.wires.lock().received_at.insert(ends, Instant::now());
+            if is_feed && response.body().size_hint().exact().is_none() {
+                return Some(response.map(|body| self.carry_parts(ends, line.clone(), body)));
+            }
             Some(self.chunked(back, &line, response).await)
         };
 
@@ -405,6 +410,34 @@ impl Network {
         }
     }
 
+    /// Carries each part of a response that stays open, until its connection breaks.
+    fn carry_parts(&self, ends: Ends, line: Arc<Line>, body: RemoteBody) -> RemoteBody {
+        let parts = futures::stream::unfold((self.clone(), line, body), move |(network, line, mut body)| async move {
+            let arrival = async {
+                let part = body.frame().await?;
+                let data = part.as_ref().ok().and_then(Frame::data_ref);
+                network.count((ends.1, ends.0), data.map_or(0, Bytes::len) as u64);
+                network.travel((ends.1, ends.0)).await;
+                Some(part)
+            };
+            let part = tokio::select! {
+                biased;
+                () = line.caller.over() => Err(BodyError::new("the connection broke during the response")),
+                // A server that has gone sends nothing more.
+                () = line.server.over() => {
+                    line.caller.over().await;
+                    Err(BodyError::new("the connection broke during the response"))
+                }
+                part = arrival => {
+                    network.0.wires.lock().received_at.insert(ends, Instant::now());
+                    part?
+                }
+            };
+            Some((part, (network, line, body)))
+        });
+        remote_body(StreamBody::new(parts))
+    }
+
     /// Splits some responses into two chunks and interrupts some of those.
     async fn chunked(&self, back: Ends, line: &Arc<Line>, response: Response<RemoteBody>) -> Response<RemoteBody> {
         let is_whole = {
@@ -438,7 +471,7 @@ impl Network {
         };
 
         let first = futures::stream::iter([Ok(Frame::data(first))]);
-        let chunks = futures::StreamExt::chain(first, futures::stream::once(second));
+        let chunks = first.chain(futures::stream::once(second));
         Response::from_parts(head, remote_body(StreamBody::new(chunks)))
     }
 }
