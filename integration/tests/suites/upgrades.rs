@@ -81,6 +81,14 @@ fn client_agents_and_datacenters_of_both_versions_work_together() {
         let unknown = probe.query("9.9.0.10.in-addr.arpa.", RecordType::PTR).unwrap();
         assert_eq!(unknown.metadata.response_code, ResponseCode::NXDomain);
     }
+    // Each mirror follows a source of the other version.
+    for (number, (from, to)) in [(0, 1), (1, 0)].into_iter().cycle().take(6).enumerate() {
+        let service = json!({"Name": format!("late-{number}")});
+        federation.dc(from).node(1).put("/v1/agent/service/register", &service).unwrap();
+        let name = format!("late-{number}.service.dc{}.consul.", from + 1);
+        let probe = DnsProbe::new(federation.dc(to).node(1).dns());
+        eventually(&name, LIMIT, || Ok(probe.query(&name, RecordType::A)?.answers.len() == 1)).unwrap();
+    }
     let upgraded = federation.dc(1);
     assert_eq!(upgraded.node(1).json("/v1/session/list").unwrap()[0]["Node"], upgraded.name(1));
 }

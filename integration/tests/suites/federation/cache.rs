@@ -1,14 +1,15 @@
 //! Cached remote services outlast partitions and restarts, and are marked when they are stale.
 
 use std::fs;
-use std::time::{Duration, SystemTime};
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Member;
 use tribune_integration::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
 use tribune_integration::machine::has_text;
-use tribune_integration::step::{hold, report_measurement, step, timing, wait};
+use tribune_integration::step::{LIMIT, hold, report_measurement, step, timing, wait};
 
 use super::lab::{Lab, defaults, single, with_client};
 
@@ -111,6 +112,43 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     step("rebuild the hub with an empty disk", || lab.rebuild(0, None));
     wait("the cached data is marked", || edge.resolves_stale("web-778.service.hub", &NODES));
     hold("another cluster never clears it", 5, || edge.resolves_stale("web-778.service.hub", &NODES));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn changes_in_a_row_are_pushed_with_their_records() {
+    const CHANGES: u64 = 40;
+    let lab = Lab::start([single("hub"), with_client("edge")], &defaults());
+    let [hub, edge] = lab.servers();
+    let client = lab.agents(1).remove(1);
+    step("register", || hub.register("web", "10.1.0.1"));
+    wait("the client agent has it", || client.resolves("web.service.hub", &["10.1.0.1"]));
+    step("delay the link", || lab.delay(Duration::from_millis(100)));
+
+    let bytes = || (0..2).map(|number| lab.traffic(number).from_target + lab.traffic(number).to_target).sum::<u64>();
+    for (name, agent) in [("a server", &edge), ("a client agent", &client)] {
+        let before = bytes();
+        let mut times = Vec::new();
+        for number in 0..CHANGES {
+            let is_passing = number % 2 == 1;
+            step("change", || hub.set_health("web", "10.1.0.1", if is_passing { "passing" } else { "critical" }));
+            let changed = Instant::now();
+            while agent.resolves("web.service.hub", &["10.1.0.1"]).is_ok() != is_passing {
+                assert!(changed.elapsed() < LIMIT, "change {number} has not reached {name}");
+                sleep(Duration::from_millis(1));
+            }
+            times.push(changed.elapsed());
+        }
+        times.sort();
+        report_measurement(
+            &format!("median change until {name} has it"),
+            format!("{:?}", times[times.len() / 2]),
+            "60 ms",
+        );
+        let cost = (bytes() - before) / CHANGES;
+        report_measurement("TCP payload of a change", format!("{cost} B"), "200 B");
+        assert!(cost < 1000, "a change took {cost} bytes, as if it had been fetched");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The task that makes the feed calls of one mirror. It encodes and decodes them; the state machine decides the rest.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
@@ -9,7 +10,7 @@ use tracing::debug;
 use tribune_core::state::SliceChanges;
 use tribune_core::{DatacenterName, Topic};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::{FollowedSlice, calls};
+use tribune_rpc::{BurstPace, FollowedSlice, calls};
 
 use super::CatalogMirror;
 use super::catalog_copy::{CopyHeader, ListedService, ServiceListUpdate};
@@ -20,6 +21,9 @@ use super::failure::FeedLoss;
 use super::feed_exchange::{FeedExchange, FeedReply, SentFeedRequest};
 use super::slice::{apply_changes, apply_page};
 use crate::feed::{FEED_WAIT_MAX, FeedChanges, FeedLag, FeedRequest, FeedResponse, PushTerms, PushedPages, SlicePages};
+
+/// The pace at which pushes are applied, which is twice that of an honest source. Each takes the lock of all mirrors.
+const PUSH_PACE: BurstPace = BurstPace::new(Duration::from_millis(20), 64);
 
 /// Carries the actions of a mirror to its task and its readers.
 #[derive(Debug, Default)]
@@ -46,6 +50,7 @@ impl CatalogMirror {
         // The call that waits for changes, until it ends or is replaced.
         let mut waiting: Option<FeedExchange> = None;
         let mut pause = FeedCallPause::Skipped;
+        let mut push_pace = PUSH_PACE;
         loop {
             let mut call =
                 if waiting.is_some() { self.next_call(datacenter, DatacenterMirror::resume_wait) } else { None };
@@ -84,6 +89,9 @@ impl CatalogMirror {
             }
             self.deliver(datacenter, MirrorEvent::CallEnded(outcome));
             pause = self.inspect(datacenter, DatacenterMirror::pause).unwrap_or(FeedCallPause::Skipped);
+            if !reply.is_last {
+                push_pace.pause().await;
+            }
         }
     }
 

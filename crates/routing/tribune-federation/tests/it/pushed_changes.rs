@@ -152,7 +152,6 @@ async fn an_unused_change_costs_at_most_300_bytes() {
             sleep(SECOND).await;
         }
         let bytes = take(&site.traffic.bytes) / 100;
-        println!("{bytes} bytes per change with caches_only_used = {caches_only_used}");
         assert!(bytes <= 300, "{bytes}");
 
         partition(&site.world);

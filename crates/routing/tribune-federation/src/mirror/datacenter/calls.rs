@@ -365,12 +365,7 @@ impl DatacenterMirror {
             self.actions.push(MirrorAction::ReportOversized);
             return NextCall::Retry(FEED_WAIT_MAX);
         }
-        if !is_full && let Some(expected) = checksum {
-            self.copy.verify(expected);
-        }
-        if is_full || checksum.is_some() {
-            self.calls.verified_at = Some(now);
-        }
+        self.verify_list(is_full, checksum, now);
 
         let has_omitted_slices = pages.len() < call.wanted;
         let was_request_full = call.wanted == self.calls.page_bytes / SLICE_BYTES_MIN;
@@ -395,6 +390,15 @@ impl DatacenterMirror {
         // After a full list of services, all their slices remain to be fetched.
         let is_unfinished = is_full || has_omitted_slices || was_request_full || has_partial_slice;
         if is_unfinished { NextCall::Continue } else { NextCall::Poll }
+    }
+
+    /// Compares the list with a checksum of the source. One that has just arrived whole needs none.
+    fn verify_list(&mut self, is_full: bool, checksum: Option<u64>, now: Instant) {
+        if !is_full {
+            let Some(expected) = checksum else { return };
+            self.copy.verify(expected);
+        }
+        self.calls.verified_at = Some(now);
     }
 
     /// Returns whether the copy has moved during a call, so that the list in its response no longer applies.

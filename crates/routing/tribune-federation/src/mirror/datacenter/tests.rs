@@ -199,6 +199,61 @@ fn a_stale_read_finds_a_name_absent_unless_the_list_has_diverged() {
     assert_eq!(variant(&mirror.look_up(&service("db"), MirrorReadMode::Stale, now)), "Failed");
 }
 
+/// Returns a mirror that has `web`, and whose waiting call has just had a message that left its source at `as_of`.
+fn mirror_after_push(as_of: Instant, now: Instant) -> DatacenterMirror {
+    let mut mirror = mirror_in("Live", as_of);
+    assert_eq!(mirror.start_call(as_of).pushed, Some(PushedSlices::Only(vec![service("web")])));
+    mirror.handle(MirrorEvent::CallEnded(FeedCallOutcome::Changes(delta(2, &["web"], as_of))), now);
+    mirror
+}
+
+#[test]
+fn a_waiting_call_stays_open_until_it_lacks_something() {
+    let start = Instant::now();
+    let now = start + 10 * SECOND;
+    let acls = LocalAclTerms { origin: Some(ClusterId("other".into())), stamp: None };
+    let web = service("web");
+    let absent = service("absent");
+    let read = |topic| MirrorEvent::Read(topic, MirrorReadPurpose::Inspection);
+    // The last column says whether the next call blocks, if the waiting one is kept.
+    for (case, event, expected) in [
+        ("time", tick(false), Some(true)),
+        ("a confirmation", read(&web), Some(false)),
+        ("an absent name", read(&absent), Some(false)),
+        ("a slice", read(&Topic::Nodes), None),
+        ("other ACLs", MirrorEvent::LocalAcls(&acls), None),
+    ] {
+        let mut mirror = mirror_after_push(start, start);
+        mirror.handle(event, now);
+        assert_eq!(mirror.resume_wait(now).map(|call| call.blocks), expected, "{case}");
+    }
+    assert!(mirror_after_push(start, start + 2 * SECOND).resume_wait(now).is_none(), "a late push");
+}
+
+#[test]
+fn a_pushed_page_applies_only_to_a_current_or_wanted_slice() {
+    let now = Instant::now();
+    let mut mirror = mirror_after_push(now, now);
+    let takes = |mirror: &DatacenterMirror, name, is_named| mirror.push_base(&service(name), is_named).is_some();
+    assert!(takes(&mirror, "web", false));
+    assert!(!takes(&mirror, "new", true), "without room");
+    mirror.handle(tick(false), now);
+    assert_eq!([takes(&mirror, "new", true), takes(&mirror, "new", false)], [true, false]);
+
+    let mut only_names = delta(3, &["web"], now);
+    only_names.pages.clear();
+    call(&mut mirror, FeedCallOutcome::Changes(only_names), now);
+    assert!(!takes(&mirror, "web", true), "outdated");
+}
+
+#[test]
+fn a_message_that_a_confirmation_has_overtaken_does_not_take_the_copy_back() {
+    let now = Instant::now();
+    let mut mirror = mirror_after_push(now, now);
+    call(&mut mirror, FeedCallOutcome::Changes(delta(1, &[], now)), now);
+    assert_eq!(mirror.copy().cursor(), Some(&FeedCursor::at(2)));
+}
+
 #[test]
 fn changes_without_a_cursor_are_rejected() {
     let now = Instant::now();
