@@ -65,8 +65,8 @@ pub use acl::{
     RuleRemedy, TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
-pub use changed_names::{CatalogPosition, ChangedNames};
 pub use catalog_index::{CatalogCounts, CheckClass, NodeClass};
+pub use changed_names::{CatalogPosition, ChangedNames};
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
 pub use kv::ChangedKey;

@@ -18,11 +18,13 @@ impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> UpdateP
         Self { interval, burst, refilled_at: None }
     }
 
-    /// Counts an update, and returns the pause before the next, if one is needed.
+    /// Counts an update, and returns the pause before the next, if one is needed. It is at most the interval.
     pub fn pause_after_update(&mut self, now: T) -> Option<Duration> {
-        let refilled_at = self.refilled_at.map_or(now, |at| at.max(now)) + self.interval;
+        // An update that has not waited for its turn leaves no debt.
+        let capacity = self.interval * self.burst;
+        let refilled_at = self.refilled_at.map_or(now, |at| at.clamp(now, now + capacity)) + self.interval;
         self.refilled_at = Some(refilled_at);
-        let pause = (refilled_at - now).saturating_sub(self.interval * self.burst);
+        let pause = (refilled_at - now).saturating_sub(capacity);
         if pause.is_zero() { None } else { Some(pause) }
     }
 }
@@ -43,5 +45,13 @@ mod tests {
             }
             now += Duration::from_secs(60);
         }
+    }
+
+    #[test]
+    fn skipped_pauses_do_not_add_up() {
+        let interval = Duration::from_millis(50);
+        let mut pacer = UpdatePacer::new(interval, 1);
+        let pauses = [(); 4].map(|()| pacer.pause_after_update(Duration::ZERO));
+        assert_eq!(pauses, [None, Some(interval), Some(interval), Some(interval)]);
     }
 }

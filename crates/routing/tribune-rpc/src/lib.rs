@@ -4,7 +4,6 @@
 //! requests to other datacenters. [`calls`] defines the calls outside the HTTP API. Transport and discovery are traits
 //! from `tribune-net`, so this crate opens no sockets.
 
-mod burst_pace;
 pub mod calls;
 pub mod catalog_cache;
 mod followed_lookup;
@@ -16,7 +15,6 @@ mod remote_catalog;
 mod remote_resolver;
 mod uplink;
 
-pub use burst_pace::BurstPace;
 pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCatalog, RetryClass};
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
 pub use followed_slice::{FollowedSlice, VERIFY_INTERVAL};

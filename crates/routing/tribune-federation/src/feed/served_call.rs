@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::federation::ClusterId;
 use tribune_core::state::SliceCursor;
-use tribune_core::{Authority, Index, Topic};
+use tribune_core::{Authority, Index, Topic, UpdatePacer};
 use tribune_net::{ClientAddress, RemoteBody, remote_body};
 use tribune_rpc::calls::{decode_message, encode_message};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::{BurstPace, CallRequest, VERIFY_INTERVAL};
+use tribune_rpc::{CallRequest, VERIFY_INTERVAL};
 use tribune_rpc_server::bounded_response;
 
 use super::push_frames::PushEncoder;
@@ -46,7 +46,7 @@ struct ServedFeedCall {
     member: Option<Option<ClusterId>>,
     /// `None` if the call gets only one message.
     encoder: Option<PushEncoder>,
-    pace: BurstPace,
+    pace: UpdatePacer<Instant>,
     /// When the list is due for a checksum, if the caller has left that to this server.
     verify_at: Option<Instant>,
     /// The slices that have had one since the list has.
@@ -83,7 +83,7 @@ impl FeedSource {
             request: Arc::new(request),
             received,
             encoder: stays_open.then(PushEncoder::default),
-            pace: BurstPace::new(PUSH_INTERVAL, PUSH_BURST),
+            pace: UpdatePacer::new(PUSH_INTERVAL, PUSH_BURST),
             verify_at: checksum_after.map(|after| received + after.min(VERIFY_INTERVAL)),
             verified: BTreeSet::new(),
         };
@@ -103,7 +103,9 @@ impl ServedFeedCall {
     fn into_body(self, first: Bytes) -> RemoteBody {
         let rest = stream::try_unfold(Some(self), |call| async move {
             let Some(mut call) = call else { return Ok::<_, ForwardError>(None) };
-            call.pace.pause().await;
+            if let Some(pause) = call.pace.pause_after_update(Instant::now()) {
+                tokio::time::sleep(pause).await;
+            }
             match call.next_message().await? {
                 EncodedFeedMessage::Push(push) => Ok(Some((push, Some(call)))),
                 EncodedFeedMessage::Last(message) => Ok(Some((message, None))),

@@ -8,9 +8,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use tribune_core::state::SliceChanges;
-use tribune_core::{DatacenterName, Topic};
+use tribune_core::{DatacenterName, Topic, UpdatePacer};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::{BurstPace, FollowedSlice, calls};
+use tribune_rpc::{FollowedSlice, calls};
 
 use super::CatalogMirror;
 use super::catalog_copy::{CopyHeader, ListedService, ServiceListUpdate};
@@ -23,7 +23,7 @@ use super::slice::{apply_changes, apply_page};
 use crate::feed::{FEED_WAIT_MAX, FeedChanges, FeedLag, FeedRequest, FeedResponse, PushTerms, PushedPages, SlicePages};
 
 /// The pace at which pushes are applied, which is twice that of an honest source. Each takes the lock of all mirrors.
-const PUSH_PACE: BurstPace = BurstPace::new(Duration::from_millis(20), 64);
+const PUSH_PACE: UpdatePacer<Instant> = UpdatePacer::new(Duration::from_millis(20), 64);
 
 /// Carries the actions of a mirror to its task and its readers.
 #[derive(Debug, Default)]
@@ -89,8 +89,10 @@ impl CatalogMirror {
             }
             self.deliver(datacenter, MirrorEvent::CallEnded(outcome));
             pause = self.inspect(datacenter, DatacenterMirror::pause).unwrap_or(FeedCallPause::Skipped);
-            if !reply.is_last {
-                push_pace.pause().await;
+            if !reply.is_last
+                && let Some(pause) = push_pace.pause_after_update(Instant::now())
+            {
+                tokio::time::sleep(pause).await;
             }
         }
     }

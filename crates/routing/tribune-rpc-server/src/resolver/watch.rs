@@ -13,10 +13,9 @@ use tribune_core::lookup::{Lookup, LookupPlan, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{NEAR_AGENT, NEAR_CLIENT};
 use tribune_core::state::SliceCursor;
 use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, ReadConsistency, State, Topic, Watch,
-    WatchedTopics, reauthorize_after,
+    Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, ReadConsistency, State, Topic,
+    UpdatePacer, Watch, WatchedTopics, reauthorize_after,
 };
-use tribune_rpc::BurstPace;
 use tribune_rpc::calls::{HeldLookupPart, LookupVersion, encode_message};
 use tribune_rpc::forward::cache_refresher::QUERY_WAIT;
 
@@ -24,7 +23,7 @@ use super::{LookupFailure, ServerResolver};
 
 /// The pace of the evaluations of one lookup. Under load they are batched, because most changes do not affect its
 /// result.
-pub(super) const ROUND_PACE: BurstPace = BurstPace::new(Duration::from_millis(50), 8);
+pub(super) const ROUND_PACE: UpdatePacer<Instant> = UpdatePacer::new(Duration::from_millis(50), 8);
 
 /// Minimum wait before a difference counts that no index orders, unless it has arisen here during the wait. Servers may
 /// see other datacenters differently, and a caller that alternates between them must not spin.
@@ -78,7 +77,7 @@ pub(super) struct LookupWatch {
     pub(super) lookup: Lookup,
     pub(super) token: TokenSecret,
     pub(super) known: Option<LookupVersion>,
-    pub(super) pace: BurstPace,
+    pub(super) pace: UpdatePacer<Instant>,
 }
 
 /// What the caller of a lookup has.
@@ -105,7 +104,9 @@ impl LookupWatch {
     pub(super) async fn next_update(&mut self) -> Result<LookupUpdate, AuthorizeError> {
         // After a failure no version is known, so the next result is returned at once.
         let known = KnownLookup { version: self.known.take(), ..KnownLookup::default() };
-        self.pace.pause().await;
+        if let Some(pause) = self.pace.pause_after_update(Instant::now()) {
+            tokio::time::sleep(pause).await;
+        }
         let caller = self.resolver.authorizer.authorize(&self.token).await?;
         let (outcome, _) = self.resolver.resolve_when_changed(&self.lookup, known, QUERY_WAIT, caller).await?;
         self.known = Some(outcome.version);
@@ -166,7 +167,7 @@ impl ServerResolver {
             let change = Box::pin(self.wait_for_inputs(&inputs, generation, until));
             let (_, renewed) = reauthorize_after(&*self.authorizer, &caller, change).await?;
             caller = renewed;
-            let next_round = due.min(started + pace.next_pause(started));
+            let next_round = due.min(started + pace.pause_after_update(started).unwrap_or_default());
             if Instant::now() < next_round {
                 sleep_until(next_round).await;
             }

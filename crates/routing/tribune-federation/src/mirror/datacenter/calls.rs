@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tribune_core::{FoldedName, Topic};
-use tribune_rpc::{BurstPace, FollowedSlice, VERIFY_INTERVAL};
+use tribune_core::{FoldedName, Topic, UpdatePacer};
+use tribune_rpc::{FollowedSlice, VERIFY_INTERVAL};
 
 use super::bulk::{BulkSource, PageTransfer};
 use super::silence::SourceSilence;
@@ -19,7 +19,7 @@ use crate::mirror::slice::CachedSlice;
 
 /// The pace of calls unless a reader waits. It batches the changes of a busy datacenter that responds once per call,
 /// and limits the work that a hostile one can cause.
-const CALL_PACE: BurstPace = BurstPace::new(Duration::from_millis(200), 8);
+const CALL_PACE: UpdatePacer<Instant> = UpdatePacer::new(Duration::from_millis(200), 8);
 
 /// Delay after a failed call. A call to a datacenter that is known to be unreachable fails without any traffic.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ pub(super) struct CallSchedule {
     took_unread: bool,
     /// Whether the last changes have arrived later than a page may.
     is_congested: bool,
-    pace: BurstPace,
+    pace: UpdatePacer<Instant>,
     /// When the pace allows the next call.
     allowed_at: Option<Instant>,
     /// When a call was first requested that has yet to end.
@@ -176,7 +176,7 @@ impl DatacenterMirror {
         let blocks = !is_retry && bases.is_empty() && !self.is_call_requested();
         self.calls.sent_acls = Some((self.acls.clone(), now));
         self.calls.took_unread = self.takes_unread();
-        self.calls.allowed_at = Some(now + self.calls.pace.next_pause(now));
+        self.calls.allowed_at = Some(now + self.calls.pace.pause_after_update(now).unwrap_or_default());
         let read = self.take_read_services(now);
         let pushed = blocks.then(|| self.pushed_slices());
         FeedCall { pushed, ..self.begin_call(bases, read, blocks, now) }
