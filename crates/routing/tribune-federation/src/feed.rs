@@ -4,9 +4,9 @@
 //! the changed instances of those that the caller caches, if they are few. The response stays open for further changes,
 //! so each takes half a round trip.
 //!
-//! The caller requests any other slice from its own cursor, and receives one page of the instances that changed. An idle
-//! call is therefore small however much is cached, a large service delays no other for longer than a page, and this
-//! server keeps no state between calls.
+//! The caller requests any other slice from its own cursor, and receives one page of the instances that changed. An
+//! idle call is therefore small however much is cached, a large service delays no other for longer than a page, and
+//! this server keeps no state between calls.
 //!
 //! The caller applies the permissions of its clients itself, so [`CatalogAccess`] decides who may call.
 

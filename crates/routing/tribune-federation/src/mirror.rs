@@ -13,8 +13,8 @@
 //!
 //! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
 //!
-//! A small change arrives with its records. Otherwise the mirror gets a list before its slices, and until they arrive, a
-//! response has an index below the change that it lacks.
+//! A small change arrives with its records. Otherwise the mirror gets a list before its slices, and until they arrive,
+//! a response has an index below the change that it lacks.
 
 mod catalog_copy;
 mod datacenter;

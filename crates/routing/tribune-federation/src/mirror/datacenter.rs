@@ -156,7 +156,7 @@ pub(super) enum MirrorEvent<'a> {
     LocalAcls(&'a LocalAclTerms),
     /// The local ACLs have all changes in the copy's lag.
     AclsCaughtUp,
-    /// The call from [`DatacenterMirror::start_call`] or [`DatacenterMirror::resume_wait`] has a message, or has failed.
+    /// The call from [`DatacenterMirror::start_call`] or [`DatacenterMirror::resume_wait`] has a message or an error.
     CallEnded(FeedCallOutcome),
     /// A sibling has responded to a request that was sent at this time.
     SiblingResponded(Box<SiblingCopy<FollowedSlice>>, Instant),

@@ -1,7 +1,7 @@
 //! The feed calls of a mirror: what the next one asks for, when it is made, and the state that its outcome leads to.
 //!
-//! A waiting call stays open for as long as it delivers all that the mirror needs. Each of its messages ends one call of
-//! the state machine, and so does the response to a confirmation, which is sent beside it.
+//! A waiting call stays open for as long as it delivers all that the mirror needs. Each of its messages ends one call
+//! of the state machine, and so does the response to a confirmation, which is sent beside it.
 
 use std::time::Duration;
 
