@@ -1,17 +1,9 @@
 //! The pauses between the blocking calls of one task. Changes are batched only while they keep coming.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, sleep};
 use tribune_core::{Backoff, UpdatePacer};
 
-use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN};
-
-/// Interval between calls under sustained changes, which bounds the load on the servers.
-const SUSTAINED_CALL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Maximum number of changes that follow each other without that interval, as in the deployment of a service.
-const CHANGE_BURST_MAX: u32 = 256;
+use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, UPDATE_BURST_MAX, UPDATE_INTERVAL_MIN};
 
 /// What a call has brought.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +22,7 @@ pub(super) struct CallPacing {
 impl CallPacing {
     pub(super) fn new() -> Self {
         Self {
-            changes: UpdatePacer::new(SUSTAINED_CALL_INTERVAL, CHANGE_BURST_MAX),
+            changes: UpdatePacer::new(UPDATE_INTERVAL_MIN, UPDATE_BURST_MAX),
             failures: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         }
     }
@@ -40,7 +32,7 @@ impl CallPacing {
         let pause = match outcome {
             RefreshOutcome::Changed => self.changes.pause_after_update(Instant::now()),
             // A server that is stopping, for example, holds no call.
-            RefreshOutcome::Unchanged => SUSTAINED_CALL_INTERVAL.checked_sub(sent.elapsed()),
+            RefreshOutcome::Unchanged => UPDATE_INTERVAL_MIN.checked_sub(sent.elapsed()),
             RefreshOutcome::Failed => Some(self.failures.next_delay()),
         };
         if outcome != RefreshOutcome::Failed {

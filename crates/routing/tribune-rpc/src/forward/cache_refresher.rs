@@ -33,10 +33,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Maximum backoff after a failed query.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(1500);
-/// Minimum interval between updates, which bounds the cost of a rapidly changing entry.
+/// Interval between updates under sustained changes, which bounds the load on the servers.
 pub(crate) const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Number of updates in a row that are fetched without that interval.
-const UNPACED_UPDATES: u32 = 20;
+/// Maximum number of updates that follow each other without that interval, as in the deployment of a service.
+pub(crate) const UPDATE_BURST_MAX: u32 = 256;
 
 /// Owns the tasks that refresh entries. Dropping it aborts them.
 pub(crate) struct CacheRefresher {
@@ -147,7 +147,7 @@ struct EntryRefresher {
 impl EntryRefresher {
     async fn run(self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let mut pacer = UpdatePacer::new(UPDATE_INTERVAL_MIN, UNPACED_UPDATES);
+        let mut pacer = UpdatePacer::new(UPDATE_INTERVAL_MIN, UPDATE_BURST_MAX);
         // The entry is fresh, and the next blocking query reports any later change.
         self.cache.lock().set_live(&self.key, true, None);
         loop {
