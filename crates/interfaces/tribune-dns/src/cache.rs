@@ -1,5 +1,5 @@
-//! A cache of prepared answers, keyed by question. Each worker and each TCP connection has its own, so queries never
-//! contend.
+//! A cache of prepared answers, keyed by question. Each UDP worker has its own, which connections share, so queries
+//! hardly ever contend.
 //!
 //! An entry stays valid until one of the topics that it depends on changes or, if it was built from remote records,
 //! until their versions or reachability change.
@@ -9,6 +9,7 @@
 //! next query by milliseconds.
 
 use std::collections::{HashMap, hash_map};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
@@ -24,9 +25,8 @@ use crate::prepared_answer::PreparedAnswer;
 const WORKERS_BYTES_MAX: usize = 64 << 20;
 /// Minimum size per worker. A machine with many CPUs also has more memory.
 const WORKER_BYTES_MIN: usize = 8 << 20;
-/// Maximum size of one generation of a TCP connection's cache. With a few hundred connections that all query unique
-/// names, both generations total 32 MiB.
-pub(crate) const CONNECTION_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of one generation of the cache of a preview, which has only one question.
+pub(crate) const PREVIEW_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of entries per generation, regardless of their size.
 const GENERATION_ENTRIES_MAX: usize = 16_384;
 /// Entries that are freed for each new one.
@@ -56,6 +56,8 @@ pub(crate) struct DnsCacheEntry {
     /// The number of hits since the last report, and the time of that report in seconds.
     uncounted: u32,
     counted_at: u32,
+    /// The client of that report.
+    counted_client: Option<IpAddr>,
 }
 
 /// The inputs of a cached draft.
@@ -101,7 +103,7 @@ impl RemotePartVersion {
 
 impl DnsCacheEntry {
     fn new(prepared: Arc<PreparedAnswer>, validity: DraftValidity) -> Self {
-        Self { prepared, validity, uncounted: 0, counted_at: 0 }
+        Self { prepared, validity, uncounted: 0, counted_at: 0, counted_client: None }
     }
 
     /// Returns the approximate memory usage in bytes, without the key.
@@ -113,10 +115,19 @@ impl DnsCacheEntry {
         ENTRY_BYTES + versions + self.prepared.memory_bytes()
     }
 
-    /// Counts a query. At most once per second, returns the number of queries since the last report.
-    pub(crate) fn count_question(&mut self, now: u32) -> Option<u32> {
+    /// Counts a query. Returns the number to report for its client. Those of the first client in each second are
+    /// reported in the next one, and any other at once, so that a busy client hides none.
+    pub(crate) fn count_question(&mut self, client: IpAddr, now: u32) -> Option<u32> {
+        if self.counted_at != now {
+            self.counted_at = now;
+            self.counted_client = Some(client);
+            return Some(std::mem::take(&mut self.uncounted) + 1);
+        }
+        if self.counted_client != Some(client) {
+            return Some(1);
+        }
         self.uncounted += 1;
-        (std::mem::replace(&mut self.counted_at, now) != now).then(|| std::mem::take(&mut self.uncounted))
+        None
     }
 
     /// Returns the queried service, if the entry was built from the whole catalog.
@@ -276,6 +287,16 @@ mod tests {
             assert!(cache.get(&key, &State::default()).is_some());
         }
         assert!(cache.young.len() + cache.old.len() + cache.freeing.len() <= 20);
+    }
+
+    #[test]
+    fn a_busy_client_does_not_hide_another() {
+        let validity = DraftValidity::Local { depends: DraftDependencies::Everything, valid_at: 0 };
+        let mut entry = DnsCacheEntry::new(PreparedAnswer::from_code(ResponseCode::NoError), validity);
+        let [busy, rare] = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
+        let queries = [(busy, 1), (busy, 1), (rare, 1), (busy, 1), (busy, 2)];
+        let reported = queries.map(|(client, now)| entry.count_question(client, now));
+        assert_eq!(reported, [Some(1), None, Some(1), None, Some(3)]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! hickory encodes each record once, without its owner and without compression, so that its bytes are valid at any
 //! position. Encoding every message instead takes more time than the rest of a query, system calls included.
 //!
-//! Only owners are compressed, because they are nearly all the repetition: each is the question, or the target of an
+//! A name is compressed against the question, whose position is fixed. An owner can also point to the target of an
 //! earlier record.
 
 use std::collections::HashMap;
@@ -12,14 +12,14 @@ use std::ops::Range;
 use foldhash::fast::RandomState;
 use hickory_proto::ProtoError;
 use hickory_proto::serialize::binary::NameEncoding;
-use tribune_core::dns::{DnsRecord, RecordData, RecordOwner};
+use tribune_core::dns::{DnsRecord, DomainName, RecordData, RecordOwner};
 
 use crate::convert::{HEADER_BYTES, encode_without_owner};
 
 /// The bits that mark two bytes as a pointer to a name (RFC 1035, section 4.1.4). The others hold its offset.
 const POINTER_MARK: u16 = 0xc000;
-/// The pointer to the name of the question, which follows the header.
-const QUESTION_POINTER: u16 = POINTER_MARK | HEADER_BYTES as u16;
+/// The bytes of a record's type, class, TTL and data length.
+const FIELDS_BYTES: usize = 10;
 /// The five numbers that end an SOA record. The first is its serial number.
 const SOA_NUMBERS_BYTES: usize = 5 * size_of::<u32>();
 
@@ -40,38 +40,52 @@ pub(crate) struct RecordEncoding<'a> {
     pub(crate) serial: u32,
 }
 
-/// One record, as ranges of [`EncodedRecords::bytes`].
+/// One record.
 #[derive(Debug)]
 struct EncodedRecord {
     owner: EncodedOwner,
     /// The type, class, TTL and data.
-    rest: Range<u32>,
-    ending: RecordEnding,
+    rest: RecordPart,
+    data: EncodedData,
 }
 
 #[derive(Debug)]
 enum EncodedOwner {
     Question,
     /// A name that is also the target with this number.
-    Target(u32, Range<u32>),
-    Other(Range<u32>),
+    Target(u32, RecordPart),
+    Other(RecordPart),
 }
 
-/// The last bytes of a record, if a message treats them specially.
+/// A part of a record in its two forms, as ranges of [`EncodedRecords::bytes`].
+#[derive(Debug)]
+struct RecordPart {
+    plain: Range<u32>,
+    compressed: Range<u32>,
+}
+
+/// The data of a record, if a message treats it specially.
 #[derive(Debug, Clone, Copy)]
-enum RecordEnding {
-    /// A name that later owners can point to. Equal names have one number, which is the position of the first record.
+enum EncodedData {
+    /// It ends with a name that later owners can point to, at this offset in [`EncodedRecord::rest`]. Equal names have
+    /// one number, which is the position of the first record with it.
     Target {
         number: u32,
-        bytes: u8,
+        offset: u8,
     },
-    SoaNumbers,
+    Soa,
     Other,
 }
 
+/// The bytes of a table while it is being encoded.
+struct RecordBytes<'q> {
+    bytes: Vec<u8>,
+    question: &'q [u8],
+}
+
 impl EncodedRecords {
-    /// Encodes a table of records. Fails if hickory rejects one.
-    pub(crate) fn new(table: &[&DnsRecord]) -> Result<Self, ProtoError> {
+    /// Encodes a table of records for the name `question`, in any letter case. Fails if hickory rejects a record.
+    pub(crate) fn new(table: &[&DnsRecord], question: &[u8]) -> Result<Self, ProtoError> {
         let mut targets: HashMap<&[u8], u32, RandomState> = HashMap::default();
         for (position, record) in (0..).zip(table) {
             if let Some(target) = record.data.target() {
@@ -79,31 +93,28 @@ impl EncodedRecords {
             }
         }
 
-        let mut bytes = Vec::new();
+        let mut bytes = RecordBytes { bytes: Vec::new(), question };
         let mut records = Vec::with_capacity(table.len());
         let mut scratch = Vec::new();
         for record in table {
             let owner = match &record.owner {
                 RecordOwner::Question => EncodedOwner::Question,
-                RecordOwner::Name(name) => {
-                    let range = append(&mut bytes, name.as_wire());
-                    match targets.get(name.as_wire()) {
-                        Some(number) => EncodedOwner::Target(*number, range),
-                        None => EncodedOwner::Other(range),
-                    }
-                }
+                RecordOwner::Name(name) => match targets.get(name.as_wire()) {
+                    Some(number) => EncodedOwner::Target(*number, bytes.add_owner(name)),
+                    None => EncodedOwner::Other(bytes.add_owner(name)),
+                },
             };
-            let rest = append(&mut bytes, encode_without_owner(record, &mut scratch)?);
-            let ending = if let Some(target) = record.data.target() {
-                RecordEnding::Target { number: targets[target.as_wire()], bytes: target.as_wire().len() as u8 }
+            let plain = encode_without_owner(record, &mut scratch)?;
+            let data = if let Some(target) = record.data.target().map(DomainName::as_wire) {
+                EncodedData::Target { number: targets[target], offset: (plain.len() - target.len()) as u8 }
             } else if matches!(record.data, RecordData::Soa(_)) {
-                RecordEnding::SoaNumbers
+                EncodedData::Soa
             } else {
-                RecordEnding::Other
+                EncodedData::Other
             };
-            records.push(EncodedRecord { owner, rest, ending });
+            records.push(EncodedRecord { owner, rest: bytes.add_rest(plain, &record.data), data });
         }
-        Ok(Self { bytes: bytes.into(), records: records.into() })
+        Ok(Self { bytes: bytes.bytes.into(), records: records.into() })
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -126,52 +137,104 @@ impl EncodedRecords {
         bytes_max: usize,
     ) -> usize {
         let is_compressed = matches!(encoding.names, NameEncoding::Compressed);
+        let bytes_of = |part: &RecordPart| {
+            let range = if is_compressed { &part.compressed } else { &part.plain };
+            &self.bytes[range.start as usize..range.end as usize]
+        };
         // The pointer to each target that the message has so far, by its number.
         let mut pointers: Vec<Option<u16>> = vec![None; self.records.len()];
         for (count, position) in positions.iter().enumerate() {
             let record = &self.records[*position];
             let start = message.len();
             let (owner, pointer) = match &record.owner {
-                EncodedOwner::Question => (encoding.question, Some(QUESTION_POINTER)),
-                EncodedOwner::Target(number, name) => (self.slice(name), pointers[*number as usize]),
-                EncodedOwner::Other(name) => (self.slice(name), None),
+                EncodedOwner::Question => (encoding.question, pointer_to(HEADER_BYTES)),
+                EncodedOwner::Target(number, name) => (bytes_of(name), pointers[*number as usize]),
+                EncodedOwner::Other(name) => (bytes_of(name), None),
             };
             match pointer {
                 Some(pointer) if is_compressed => message.extend_from_slice(&pointer.to_be_bytes()),
                 _ => message.extend_from_slice(owner),
             }
-            message.extend_from_slice(self.slice(&record.rest));
+            let rest_start = message.len();
+            message.extend_from_slice(bytes_of(&record.rest));
 
             let end = message.len();
             if end > bytes_max {
                 message.truncate(start);
                 return count;
             }
-            match record.ending {
-                RecordEnding::Target { number, bytes } => {
+            match record.data {
+                EncodedData::Target { number, offset } => {
                     let pointer = &mut pointers[number as usize];
-                    *pointer = pointer.or(pointer_to(end - usize::from(bytes)));
+                    *pointer = pointer.or(pointer_to(rest_start + usize::from(offset)));
                 }
-                RecordEnding::SoaNumbers => {
+                EncodedData::Soa => {
                     let serial = encoding.serial.to_be_bytes();
                     message[end - SOA_NUMBERS_BYTES..][..serial.len()].copy_from_slice(&serial);
                 }
-                RecordEnding::Other => {}
+                EncodedData::Other => {}
             }
         }
         positions.len()
     }
+}
 
-    fn slice(&self, range: &Range<u32>) -> &[u8] {
-        &self.bytes[range.start as usize..range.end as usize]
+impl RecordBytes<'_> {
+    fn add_owner(&mut self, name: &DomainName) -> RecordPart {
+        let plain = self.add(name.as_wire());
+        self.add_compressed(name);
+        RecordPart { compressed: plain.end..self.bytes.len() as u32, plain }
+    }
+
+    /// Adds a record without its owner, given as hickory has encoded it.
+    fn add_rest(&mut self, encoded: &[u8], data: &RecordData) -> RecordPart {
+        let plain = self.add(encoded);
+        // The data of these types starts with its names. The target of an SRV record must not be compressed (RFC 2782).
+        let names: &[&DomainName] = match data {
+            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => &[name],
+            RecordData::Soa(soa) => &[&soa.primary, &soa.mailbox],
+            RecordData::A(_) | RecordData::Aaaa(_) | RecordData::Srv { .. } | RecordData::Txt(_) => {
+                return RecordPart { compressed: plain.clone(), plain };
+            }
+        };
+
+        let (fields, mut rest) = encoded.split_at(FIELDS_BYTES);
+        let data_start = self.add(fields).end as usize;
+        for name in names {
+            self.add_compressed(name);
+            rest = &rest[name.as_wire().len()..];
+        }
+        let end = self.add(rest).end;
+        let length = (end as usize - data_start) as u16;
+        self.bytes[data_start - size_of::<u16>()..data_start].copy_from_slice(&length.to_be_bytes());
+        RecordPart { compressed: plain.end..end, plain }
+    }
+
+    /// Adds a name, with a pointer in place of the last labels that it has in common with the question.
+    fn add_compressed(&mut self, name: &DomainName) {
+        let name = name.as_wire();
+        let shared = label_offsets(self.question).find_map(|offset| {
+            let start =
+                label_offsets(name).find(|start| name[*start..].eq_ignore_ascii_case(&self.question[offset..]))?;
+            Some((start, pointer_to(HEADER_BYTES + offset)?))
+        });
+        match shared {
+            Some((start, pointer)) => self.bytes.extend(name[..start].iter().chain(&pointer.to_be_bytes())),
+            None => self.bytes.extend_from_slice(name),
+        }
+    }
+
+    fn add(&mut self, part: &[u8]) -> Range<u32> {
+        let start = self.bytes.len() as u32;
+        self.bytes.extend_from_slice(part);
+        start..self.bytes.len() as u32
     }
 }
 
-/// Appends `part`, and returns its range.
-fn append(bytes: &mut Vec<u8>, part: &[u8]) -> Range<u32> {
-    let start = bytes.len() as u32;
-    bytes.extend_from_slice(part);
-    start..bytes.len() as u32
+/// Returns where each label of a name in wire format starts, except the root.
+fn label_offsets(name: &[u8]) -> impl Iterator<Item = usize> {
+    let starts = std::iter::successors(Some(0), |start| Some(start + 1 + usize::from(*name.get(*start)?)));
+    starts.take_while(|start| name.get(*start).is_some_and(|length| *length > 0))
 }
 
 /// Returns the pointer to an offset of a message, or `None` beyond the first 16 KiB.
@@ -187,7 +250,7 @@ mod tests {
     use hickory_proto::op::{Message, Query};
     use hickory_proto::rr::{Name, RData, Record, RecordType};
     use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
-    use tribune_core::dns::{DomainName, SoaData};
+    use tribune_core::dns::SoaData;
 
     use super::*;
     use crate::convert::{to_hickory_data, to_hickory_name};
@@ -196,7 +259,7 @@ mod tests {
 
     /// Few different names, so that owners and targets often match, some only in another letter case.
     fn name() -> impl Strategy<Value = DomainName> {
-        "([aAb]|x{63})\\.(node|addr)\\.consul".prop_map(|text| DomainName::parse(&text).unwrap())
+        "([aAb]|x{63})\\.(node|service)\\.(consul|org)".prop_map(|text| DomainName::parse(&text).unwrap())
     }
 
     fn record() -> impl Strategy<Value = DnsRecord> {
@@ -245,7 +308,7 @@ mod tests {
             let names = if is_compressed { NameEncoding::Compressed } else { NameEncoding::Uncompressed };
             let encoding = RecordEncoding { question: b"\x03wEb\x07service\x06consul\0", names, serial: SERIAL };
 
-            let records = EncodedRecords::new(&table.iter().collect::<Vec<_>>()).unwrap();
+            let records = EncodedRecords::new(&table.iter().collect::<Vec<_>>(), encoding.question).unwrap();
             let positions: Vec<usize> = picks.iter().map(|pick| pick.index(table.len())).collect();
             let count = records.write(&positions, encoding, &mut message, bytes_max);
             prop_assert!(message.len() <= bytes_max);

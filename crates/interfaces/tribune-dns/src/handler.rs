@@ -134,7 +134,7 @@ impl DnsHandler {
                 context.state = None;
                 // This ends the first poll, so that the lookup runs in a task and not on the thread that reads UDP.
                 tokio::task::yield_now().await;
-                self.resolver.run_deferred(deferred).await
+                self.resolver.run_deferred(deferred, query).await
             }
         }
     }

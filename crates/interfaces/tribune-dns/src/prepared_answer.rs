@@ -28,10 +28,10 @@ pub(crate) struct PreparedAnswer {
 }
 
 impl PreparedAnswer {
-    /// Encodes a draft. Fails if hickory rejects a name.
-    pub(crate) fn new(draft: &AnswerDraft) -> Result<Self, ProtoError> {
+    /// Encodes a draft for the name `question` in wire format. Fails if hickory rejects a name.
+    pub(crate) fn new(draft: &AnswerDraft, question: &[u8]) -> Result<Self, ProtoError> {
         let (layout, table) = AnswerLayout::of(draft);
-        Ok(Self::with_records(draft, layout, EncodedRecords::new(&table)?))
+        Ok(Self::with_records(draft, layout, EncodedRecords::new(&table, question)?))
     }
 
     /// Returns an answer without records.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tribune_core::dns::{AnswerDraft, DnsQuestion, DraftDependencies, subject_topic};
 use tribune_core::{DatacenterName, FoldedName, Topic};
 
-use crate::cache::CONNECTION_BYTES_MAX;
+use crate::cache::PREVIEW_BYTES_MAX;
 use crate::config::LiveDnsConfig;
 use crate::convert::to_hickory_name;
 use crate::handler::DnsHandler;
@@ -52,7 +52,7 @@ impl DnsPreview {
             let mut resolver = DnsResolver::new(sources, config, Vec::new());
             resolver.preview = Some(recorder.clone());
             let mut context = resolver.context();
-            let handler = DnsHandler::new(Arc::new(resolver), CONNECTION_BYTES_MAX);
+            let handler = DnsHandler::new(Arc::new(resolver), PREVIEW_BYTES_MAX);
             let DnsAnswer::Prepared(answer) = handler.find_answer(&request, &mut context).await else { return None };
 
             // Some failures have no draft, and others replace theirs.

@@ -212,7 +212,7 @@ impl DnsResolver {
                 log_hidden_instances(state.view(&context.config.authority), service);
             }
             // Cache hits are reported in batches, for the list of a service's clients.
-            if let Some(questions) = cached.count_question(context.now)
+            if let Some(questions) = cached.count_question(query.client(), context.now)
                 && let Some(service) = cached.service()
             {
                 self.note_questions(service, scope, questions);
@@ -288,7 +288,7 @@ impl DnsResolver {
 
         if let Some(cached) = slot.cache.get(slot.key, &state) {
             debug!("found the answer in the DNS cache");
-            if let Some(questions) = cached.count_question(scope.context.now) {
+            if let Some(questions) = cached.count_question(scope.query.client(), scope.context.now) {
                 note_questions(questions);
             }
             return Ok(cached.prepared.clone());
@@ -351,7 +351,7 @@ impl DnsResolver {
                 Err(Box::new(DeferredLookup::Forward))
             }
             DnsResolution::UnknownAddress(draft) => {
-                Ok(self.prepare(&fail_if_unreadable(draft, &question, &scope.context.config, None)))
+                Ok(self.prepare(&fail_if_unreadable(draft, &question, &scope.context.config, None), scope.query))
             }
             DnsResolution::OutsideZone => {
                 debug!("refusing a name outside the zone because recursion is not requested or not allowed");
@@ -381,30 +381,34 @@ impl DnsResolver {
             let kind = scope.query.record_type();
             return Err(Box::new(DeferredLookup::resolve_names(draft, kind, zone, scope.recurses())));
         }
-        let prepared = self.prepare(&draft);
+        let prepared = self.prepare(&draft, scope.query);
         if is_complete {
             store(prepared.clone(), draft.dependencies);
         }
         Ok(prepared)
     }
 
-    fn prepare(&self, draft: &AnswerDraft) -> Arc<PreparedAnswer> {
+    fn prepare(&self, draft: &AnswerDraft, query: DnsQuery<'_>) -> Arc<PreparedAnswer> {
         match &self.preview {
             Some(recorder) => recorder.note_draft(draft),
             None => self.unusable.report(&draft.unusable),
         }
-        PreparedAnswer::new(draft).map(Arc::new).unwrap_or_else(|error| {
+        PreparedAnswer::new(draft, query.wire_name()).map(Arc::new).unwrap_or_else(|error| {
             debug!(%error, "failed to convert DNS records");
             PreparedAnswer::from_code(ResponseCode::ServFail)
         })
     }
 
     /// Runs a deferred query to completion. The future is boxed so that it does not enlarge that of every query.
-    pub(crate) fn run_deferred(&self, deferred: Box<DeferredQuery>) -> BoxFuture<'_, DnsAnswer> {
-        Box::pin(self.run_lookups(deferred))
+    pub(crate) fn run_deferred<'a>(
+        &'a self,
+        deferred: Box<DeferredQuery>,
+        query: DnsQuery<'a>,
+    ) -> BoxFuture<'a, DnsAnswer> {
+        Box::pin(self.run_lookups(deferred, query))
     }
 
-    async fn run_lookups(&self, mut deferred: Box<DeferredQuery>) -> DnsAnswer {
+    async fn run_lookups(&self, mut deferred: Box<DeferredQuery>, query: DnsQuery<'_>) -> DnsAnswer {
         let until = Instant::now() + DEFERRED_QUERY_TIMEOUT;
         loop {
             let outcome = tokio::select! {
@@ -422,10 +426,10 @@ impl DnsResolver {
             };
             match outcome {
                 DeferredOutcome::Packet(packet) => return DnsAnswer::Relayed(packet),
-                DeferredOutcome::Draft(draft) => return DnsAnswer::Prepared(self.prepare(&draft)),
+                DeferredOutcome::Draft(draft) => return DnsAnswer::Prepared(self.prepare(&draft, query)),
                 DeferredOutcome::Failed => {
                     let draft = deferred.lookup.fallback_answer(&deferred.config.zone, deferred.recurses);
-                    return DnsAnswer::Prepared(self.prepare(&draft));
+                    return DnsAnswer::Prepared(self.prepare(&draft, query));
                 }
                 DeferredOutcome::Recurse(lookup) => {
                     // Recursions have their own limit, so that slow recursors do not hold up lookups in the zone.

@@ -124,9 +124,14 @@ async fn answer_questions(
                 None => is_reading = false,
             },
             read = questions.next(), if is_reading && has_room => match read {
-                Some(packet) => {
+                Some(Ok(packet)) => {
                     permit.mark_used();
-                    answering.push(answer(packet?));
+                    answering.push(answer(packet));
+                }
+                // The questions before an incomplete one still get their answers.
+                Some(Err(error)) => {
+                    debug!(%peer, %error, "failed to read from DNS connection");
+                    is_reading = false;
                 }
                 None => is_reading = false,
             },

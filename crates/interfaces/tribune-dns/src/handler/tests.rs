@@ -23,7 +23,7 @@ use tribune_core::{
 
 use self::AnswerTiming::{Deferred, Immediate};
 use super::*;
-use crate::cache::CONNECTION_BYTES_MAX;
+use crate::cache::PREVIEW_BYTES_MAX;
 use crate::config::{Config, LiveDnsConfig};
 use crate::fuzzer::fuzz_target;
 use crate::resolver::RECURSIONS_MAX;
@@ -43,7 +43,7 @@ fn config() -> Config {
 }
 
 fn handler_for(sources: DnsSources, config: LiveDnsConfig) -> DnsHandler {
-    DnsHandler::new(Arc::new(DnsResolver::new(sources, config, Vec::new())), CONNECTION_BYTES_MAX)
+    DnsHandler::new(Arc::new(DnsResolver::new(sources, config, Vec::new())), PREVIEW_BYTES_MAX)
 }
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5353);

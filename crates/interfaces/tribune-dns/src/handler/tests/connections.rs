@@ -56,3 +56,13 @@ async fn a_client_that_reads_no_answers_is_not_read_further_and_is_disconnected(
     assert_eq!(started.elapsed(), config().tcp_idle);
     assert!(read_bytes.get() <= 16 << 10, "read {} bytes", read_bytes.get());
 }
+
+#[tokio::test]
+async fn an_incomplete_question_loses_no_earlier_answer() {
+    let handler = with_addresses(10, config());
+    let sent = questions(4);
+    let mut answers = Vec::new();
+    let stream = tokio::io::join(&sent[..sent.len() - 1], &mut answers);
+    serve_connection(stream, PEER, "tcp", &handler, handler.resolver.connections.acquire(PEER.ip())).await;
+    assert_eq!(count_answers(&answers), 3);
+}

@@ -72,7 +72,7 @@ impl FederatedServer {
                 state: State::default(),
                 remote,
                 config: LiveDnsConfig::new(config),
-                cache: DnsAnswerCache::new(CONNECTION_BYTES_MAX),
+                cache: DnsAnswerCache::new(PREVIEW_BYTES_MAX),
             }
         })
     }

@@ -78,6 +78,13 @@ fn every_address_of_a_large_answer_points_to_its_target() {
 }
 
 #[test]
+fn a_denial_repeats_no_label_of_the_domain() {
+    let response = answered(&with_addresses(1, config()), &foreign("absent.service.consul")).unwrap();
+    assert_eq!(Message::from_vec(&response).unwrap().authorities.len(), 1);
+    assert_eq!(response.windows(6).filter(|bytes| *bytes == b"consul").count(), 1);
+}
+
+#[test]
 fn a_thousand_instances_fit_into_the_largest_message() {
     let handler = with_addresses(1000, config());
     for record_type in [RecordType::A, RecordType::SRV] {
