@@ -75,6 +75,25 @@ async fn a_release_wakes_one_contender_and_the_next_if_that_does_not_acquire() {
 }
 
 #[tokio::test]
+async fn contenders_whose_sessions_have_ended_hold_up_no_other() {
+    let node = TestNode::start().await;
+    let sessions = sessions(&node, 5).await;
+    pause();
+    assert!(lock(&node, "acquire", &sessions[0]).await);
+    let index = node.get("/v1/kv/lock").await.index();
+    let mut line = FuturesUnordered::new();
+    for session in &sessions[1..] {
+        line.push(contend(&node, session, index));
+        assert!(timeout(MOMENT, line.next()).await.is_err());
+    }
+    for session in &sessions[1..4] {
+        in_no_time(node.put_ok(&format!("/v1/session/destroy/{session}"), "")).await;
+    }
+    assert!(lock(&node, "release", &sessions[0]).await);
+    assert_eq!(timeout(MOMENT, line.count()).await, Ok(4));
+}
+
+#[tokio::test]
 async fn a_contender_in_a_lock_delay_holds_up_no_other() {
     let node = TestNode::start().await;
     let sessions = sessions(&node, 2).await;

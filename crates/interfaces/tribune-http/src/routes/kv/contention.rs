@@ -128,6 +128,8 @@ impl LockContender<'_> {
             let wake_at = match (holder(&state, self.key), open_offer) {
                 (Some(holder), _) if *holder == self.session => return Ok(state),
                 (Some(_), _) => until,
+                // Its session has ended, so the next contender need not wait for it.
+                (None, _) if state.view(&Authority::Unrestricted).session(&self.session).is_none() => return Ok(state),
                 (None, Some(offer)) => until.min(offer.expires),
                 (None, None) => {
                     *last_offer = Some(LockOffer { index, expires: now + OFFER_TIME });
