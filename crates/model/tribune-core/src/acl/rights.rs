@@ -138,18 +138,20 @@ impl Rights {
     /// Returns the shortest prefix of `key` with which no key rule starts, so that one rule decides for all keys under
     /// it. Returns `None` if a rule starts with the whole key.
     pub(crate) fn uniform_key_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
-        let rules = &self.rules[Resource::Key as usize];
-        let mut shared = 0;
-        for table in [&rules.exact, &rules.prefixes] {
-            // In sorted order, a neighbor has the longest beginning in common with the key.
-            let before = table.range::<str, _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
-            let after = table.range::<str, _>((Bound::Included(key), Bound::Unbounded)).next();
-            for (name, _) in before.into_iter().chain(after) {
-                shared = shared.max(common_beginning(key, name).len());
-            }
+        self.rules[Resource::Key as usize].uniform_prefix(key)
+    }
+
+    /// Returns a prefix of `name` under which every [plain](FoldedName::is_plain) name may be read, if it finds one.
+    pub(crate) fn readable_prefix<'a>(&self, resource: Resource, name: &'a str) -> Option<&'a str> {
+        if !FoldedName::is_plain(name) || !self.allows(resource, name, Access::Read) {
+            return None;
         }
-        let differing = key[shared..].chars().next()?;
-        Some(&key[..shared + differing.len_utf8()])
+        let prefix = self.rules[resource as usize].uniform_prefix(name)?;
+        match self.folded.get(&resource) {
+            // Both are prefixes of the name, so this is the longer one.
+            Some(folded) => Some(folded.uniform_prefix(name)?.max(prefix)),
+            None => Some(prefix),
+        }
     }
 
     /// Whether the names that start with `prefix` and have no rule of their own may be read.
@@ -287,6 +289,21 @@ impl ResourceRules {
             }
             text = common_beginning(text, found);
         }
+    }
+
+    /// Returns the shortest prefix of `name` with which no rule starts, or `None` if a rule starts with the whole name.
+    fn uniform_prefix<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let mut shared = 0;
+        for table in [&self.exact, &self.prefixes] {
+            // In sorted order, a neighbor has the longest beginning in common with the name.
+            let before = table.range::<str, _>((Bound::Unbounded, Bound::Excluded(name))).next_back();
+            let after = table.range::<str, _>((Bound::Included(name), Bound::Unbounded)).next();
+            for (neighbor, _) in before.into_iter().chain(after) {
+                shared = shared.max(common_beginning(name, neighbor).len());
+            }
+        }
+        let differing = name[shared..].chars().next()?;
+        Some(&name[..shared + differing.len_utf8()])
     }
 
     /// Returns the levels of all rules whose names start with `prefix`, including `prefix` itself.

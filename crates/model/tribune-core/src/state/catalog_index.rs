@@ -4,7 +4,8 @@
 //! when it is loaded, or with its first command. A slice has none, and its queries scan it.
 //!
 //! The write path pays only for unusual records. A passing check of an agent and an instance outside a service mesh
-//! have no entry, and a node has one for each pair of its metadata and each dot in its name.
+//! have no entry, and a node has one for each pair of its metadata and each dot in its name. A name has one if
+//! it has an uppercase or non-ASCII letter.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,6 +29,8 @@ pub enum NodeClass<'a> {
     Leased,
     /// Those of agents that have no liveness check.
     Unmonitored,
+    /// Those whose name has an uppercase or non-ASCII letter, so that ACL rules may treat it unlike its folded form.
+    Foldable,
 }
 
 /// A set of checks that can be listed without a scan.
@@ -69,6 +72,8 @@ struct IndexEntries {
     checks: PersistentSet<(CheckClass, FoldedName, FoldedName)>,
     /// By the destination in the mesh, and the service that serves it: the number of such instances.
     mesh: PersistentMap<(FoldedName, FoldedName), u32>,
+    /// By service: the number of instances that spell its name with an uppercase or non-ASCII letter.
+    foldable_services: PersistentMap<FoldedName, u32>,
     instance_count: usize,
 }
 
@@ -79,6 +84,7 @@ impl NodeClass<'_> {
             Self::Meta(key, value) => node.meta.get(key).is_some_and(|held| held == value),
             Self::Below(domain) => node.name.folded().as_str().strip_suffix(domain).is_some_and(|it| it.ends_with('.')),
             Self::Leased => node.meta.get(LEASE_TTL_KEY).is_some(),
+            Self::Foldable => !FoldedName::is_plain(node.name.as_str()),
             Self::Unmonitored => {
                 is_agent_record(node) && !row.own_checks.contains_key(&FoldedName::new(LIVENESS_CHECK))
             }
@@ -169,6 +175,9 @@ impl CatalogIndex {
     pub(super) fn add_instance(&mut self, instance: &ServiceInstance) {
         let Some(entries) = self.entries_mut() else { return };
         entries.instance_count += 1;
+        if !FoldedName::is_plain(instance.name.as_str()) {
+            *entries.foldable_services.entry(instance.name.folded()).or_default() += 1;
+        }
         if let Some(destination) = instance.mesh_destination() {
             *entries.mesh.entry((destination, instance.name.folded())).or_default() += 1;
         }
@@ -177,11 +186,11 @@ impl CatalogIndex {
     pub(super) fn remove_instance(&mut self, instance: &ServiceInstance) {
         let Some(entries) = self.entries_mut() else { return };
         entries.instance_count -= 1;
-        let Some(destination) = instance.mesh_destination() else { return };
-        let key = (destination, instance.name.folded());
-        match entries.mesh.get_mut(&key) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(entries.mesh.remove(&key)),
+        if !FoldedName::is_plain(instance.name.as_str()) {
+            count_down(&mut entries.foldable_services, &instance.name.folded());
+        }
+        if let Some(destination) = instance.mesh_destination() {
+            count_down(&mut entries.mesh, &(destination, instance.name.folded()));
         }
     }
 
@@ -309,6 +318,18 @@ impl State {
         found
     }
 
+    /// Returns the keys from `first` on of the nodes in [`NodeClass::Foldable`], or `None` if the state has no indexes.
+    pub(super) fn foldable_nodes(&self, first: FoldedName) -> Option<impl Iterator<Item = &FoldedName>> {
+        let class = NodeClass::Foldable.index_key();
+        let entries = self.catalog_index.0.as_ref()?.nodes.range((class, first)..);
+        Some(entries.take_while(move |(held, _)| *held == class).map(|(_, node)| node))
+    }
+
+    /// Like [`Self::foldable_nodes`], for the services with an instance that spells their name in that way.
+    pub(super) fn foldable_services(&self, first: FoldedName) -> Option<impl Iterator<Item = &FoldedName>> {
+        Some(self.catalog_index.0.as_ref()?.foldable_services.range(first..).map(|(service, _)| service))
+    }
+
     /// Returns the services that may have an instance that serves `destination` in the mesh, in order.
     pub(super) fn mesh_services(&self, destination: &FoldedName) -> Vec<&FoldedName> {
         let Some(entries) = &self.catalog_index.0 else { return self.services.keys().collect() };
@@ -317,11 +338,18 @@ impl State {
     }
 }
 
+fn count_down<K: Ord + Clone>(counts: &mut PersistentMap<K, u32>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => drop(counts.remove(key)),
+    }
+}
+
 /// Returns the classes that include a node.
 fn classes_of<'a>(key: &'a FoldedName, row: &'a NodeRow) -> impl Iterator<Item = NodeClass<'a>> {
     let name = key.as_str();
     let pairs = row.node.value.meta.iter().map(|(key, value)| NodeClass::Meta(key, value));
     let domains = name.match_indices('.').map(move |(at, _)| NodeClass::Below(&name[at + 1..]));
-    let others = [NodeClass::Leased, NodeClass::Unmonitored].into_iter().filter(move |class| class.includes(row));
-    pairs.chain(domains).chain(others)
+    let others = [NodeClass::Leased, NodeClass::Unmonitored, NodeClass::Foldable];
+    pairs.chain(domains).chain(others.into_iter().filter(move |class| class.includes(row)))
 }

@@ -1,6 +1,7 @@
 //! Read access to the state. All reads go through a [`View`], which exposes only the records that its authority may
 //! read.
 
+mod hidden;
 mod indexed;
 
 use std::collections::BTreeSet;
@@ -168,17 +169,17 @@ impl<'a> View<'a> {
 
     /// All services whose names the caller may read, by folded name.
     pub fn services(self) -> impl Iterator<Item = ServiceView<'a>> {
-        let is_whole = self.authority.may_read_whole_catalog();
-        let services = self.state.services.values().filter_map(move |entry| self.visible_service(entry));
-        services.map(move |service| ServiceView { is_whole, ..service })
+        let restricted = self.restricted_services();
+        self.state.services.iter().filter_map(move |(key, entry)| {
+            let is_whole = restricted.as_ref().is_some_and(|restricted| !restricted.contains(key));
+            Some(ServiceView { is_whole, ..self.visible_service(entry)? })
+        })
     }
 
     /// The services of which the caller sees an instance, which requires reading its node too.
     pub fn services_with_instances(self) -> impl Iterator<Item = ServiceView<'a>> {
-        // No node is visited in this case, but `tribune acl status` must learn that the caller relies on reading them.
-        if self.authority.may_read_whole_catalog() {
-            self.authority.allows(Resource::Node, "", Access::Read);
-        }
+        // No node may be visited, but `tribune acl status` must learn that the caller relies on reading them.
+        self.authority.allows(Resource::Node, "", Access::Read);
         self.services()
             .filter(move |service| service.is_whole || self.instances(service.name.as_str()).next().is_some())
     }

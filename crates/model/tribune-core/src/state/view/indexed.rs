@@ -11,7 +11,7 @@ use crate::acl::{Access, Resource, Rights};
 use crate::authority::Authority;
 use crate::ids::FoldedName;
 use crate::state::catalog_index::{CheckClass, NodeClass};
-use crate::state::tables::{InstanceRow, NodeRow, PersistentMap};
+use crate::state::tables::{InstanceRow, NodeRow};
 
 /// The list from which a read selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +95,7 @@ impl<'a> View<'a> {
             let is_listed = list != SourceList::Instances || !row.instances.is_empty();
             is_listed && !rights.allows(Resource::Node, row.node.value.name.as_str(), Access::Read)
         };
-        let prefixes = rights.unreadable_prefixes(Resource::Node);
-        prefixes.iter().flat_map(|prefix| rows_below(&self.state.nodes, prefix)).any(|row| is_hidden(row))
+        self.possibly_hidden_nodes(rights).any(is_hidden)
     }
 
     fn hides_instance(self, rights: &Rights, list: SourceList) -> bool {
@@ -107,14 +106,6 @@ impl<'a> View<'a> {
             let is_listed = list != SourceList::Checks || !row.checks.is_empty();
             is_listed && !rights.allows(Resource::Service, row.service.value.name.as_str(), Access::Read)
         };
-        let prefixes = rights.unreadable_prefixes(Resource::Service);
-        let services = prefixes.iter().flat_map(|prefix| rows_below(&self.state.services, prefix));
-        services.flat_map(|service| service.instances.values()).any(|row| is_hidden(row))
+        self.possibly_hidden_services(rights).flat_map(|service| service.instances.values()).any(|row| is_hidden(row))
     }
-}
-
-/// Returns the rows whose keys start with `prefix`.
-fn rows_below<'a, T>(table: &'a PersistentMap<FoldedName, T>, prefix: &'a FoldedName) -> impl Iterator<Item = &'a T> {
-    let rows = table.range(prefix.clone()..);
-    rows.take_while(move |(key, _)| key.as_str().starts_with(prefix.as_str())).map(|(_, row)| row)
 }

@@ -27,7 +27,7 @@ const NODES: [&str; 5] = ["a", "A", "b.x.y", "B.X.y", "c.y"];
 const SERVICES: [&str; 4] = ["web", "Web", "api", "apiΣ"];
 const META: [(&str, &str); 5] =
     [("rack", "r1"), ("rack", "r2"), ("env", "r1"), (AGENT_META_KEY, ""), (LEASE_TTL_KEY, "1m")];
-const NODE_CLASSES: [&[NodeClass<'_>]; 9] = [
+const NODE_CLASSES: [&[NodeClass<'_>]; 10] = [
     &[],
     &[NodeClass::Meta("rack", "r1")],
     &[NodeClass::Meta("rack", "r2"), NodeClass::Meta("env", "r1")],
@@ -37,6 +37,7 @@ const NODE_CLASSES: [&[NodeClass<'_>]; 9] = [
     &[NodeClass::Below("b.x.y")],
     &[NodeClass::Leased],
     &[NodeClass::Unmonitored],
+    &[NodeClass::Foldable],
 ];
 
 fn name() -> impl Strategy<Value = NodeName> {
@@ -104,7 +105,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 fn caller() -> impl Strategy<Value = Authority> {
     let resource = select(&[Resource::Node, Resource::Service][..]);
-    let name = select(&["", "", "a", "A", "b", "B.X.y", "c.y", "web", "Web", "api", "apiΣ"][..]);
+    let name = select(&["", "", "a", "A", "b", "B.X.y", "c.y", "w", "W", "web", "Web", "api", "apiΣ"][..]);
     let level = select(&[AccessLevel::Read, AccessLevel::Deny][..]);
     let rule = (resource, name, any::<bool>(), level).prop_map(|(resource, name, is_prefix, level)| Rule {
         resource,
@@ -124,6 +125,7 @@ fn is_in(node: &NodeView<'_>, class: NodeClass<'_>) -> bool {
         NodeClass::Meta(key, value) => meta.get(key).is_some_and(|held| held == value),
         NodeClass::Below(domain) => node.name().as_str().to_lowercase().ends_with(&format!(".{domain}")),
         NodeClass::Leased => meta.get(LEASE_TTL_KEY).is_some(),
+        NodeClass::Foldable => node.name().as_str().chars().any(char::is_uppercase),
         NodeClass::Unmonitored => {
             meta.get(AGENT_META_KEY).is_some() && node.check(LIVENESS_CHECK).is_none_or(|it| it.service.is_some())
         }
@@ -183,6 +185,12 @@ fn compare_with_scan(state: &State, caller: &Authority) -> Result<(), TestCaseEr
         let scanned = |view: View<'_>| instance_names(all_instances(view).filter(serves));
         prop_assert_eq!(outcome(state, caller, indexed), outcome(state, caller, scanned), "{}", destination);
     }
+
+    let is_restricted = |name: &FoldedName| {
+        state.view(caller).instances(name.as_str()).count() < everything.instances(name.as_str()).count()
+    };
+    let restricted: BTreeSet<_> = everything.services().map(|it| it.name().folded()).filter(is_restricted).collect();
+    prop_assert!(state.view(caller).restricted_services().is_none_or(|found| found == restricted), "{:?}", restricted);
 
     let failing = all_instances(everything).filter(|it| it.status() != HealthStatus::Passing);
     let failing: BTreeSet<_> = failing.map(|it| it.service.value.name.folded()).collect();
@@ -247,6 +255,32 @@ impl AccessObserver for AccessCounter {
     }
 
     fn note_refused(&self, _: &Permission) {}
+}
+
+#[test]
+fn the_search_for_hidden_instances_skips_readable_names() {
+    let mut state = State::default();
+    let names = (0..1000).map(|number| format!("web-{number}")).chain(["consul", "WEB-5", "web-77x"].map(String::from));
+    for (at, name) in names.enumerate() {
+        let node = Node::new(NodeName::new(format!("n{at}")).unwrap(), "1.1.1.1");
+        let service = ServiceInstance::new(InstanceId::new(&name).unwrap(), ServiceName::new(&name).unwrap());
+        state.apply(Index(at as u64 + 1), &Registration { service: Some(service), ..Registration::new(node) }.into());
+    }
+    let restricted = |rules: &[Rule]| {
+        let rights = Arc::new(Rights::new(DefaultPolicy::Deny, rules));
+        let caller = Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::ANONYMOUS, rights)));
+        state.view(&caller).restricted_services().map(|names| names.iter().map(ToString::to_string).collect::<Vec<_>>())
+    };
+
+    // The search gives up long before it has visited a thousand rows.
+    let rules = [
+        Rule::prefix(Resource::Service, "web-", AccessLevel::Read),
+        Rule::prefix(Resource::Service, "Web-77X", AccessLevel::Deny),
+        Rule::prefix(Resource::Node, "n", AccessLevel::Read),
+        Rule::exact(Resource::Node, "n300", AccessLevel::Deny),
+    ];
+    assert_eq!(restricted(&rules).unwrap(), ["consul", "web-300", "web-5", "web-77x"]);
+    assert_eq!(restricted(&rules[1..]), None);
 }
 
 #[test]
