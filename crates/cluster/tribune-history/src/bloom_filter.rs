@@ -52,21 +52,26 @@ impl MentionedName {
         [Some(Self::kind(change.kind())), node, service, key].into_iter().flatten()
     }
 
-    fn bits(self) -> impl Iterator<Item = usize> {
+    fn bits(self, filter_bytes: usize) -> impl Iterator<Item = usize> {
         let first = self.0;
         let step = (self.0 >> 32) | 1;
-        let bits = FILTER_BYTES as u64 * 8;
+        let bits = filter_bytes as u64 * 8;
         (0..BITS_PER_NAME).map(move |round| (first.wrapping_add(step.wrapping_mul(round)) % bits) as usize)
     }
 }
 
 impl Default for BloomFilter {
     fn default() -> Self {
-        Self(vec![0; FILTER_BYTES])
+        Self::with_bytes(FILTER_BYTES)
     }
 }
 
 impl BloomFilter {
+    /// Creates an empty filter of this size, which must not be zero.
+    pub(crate) fn with_bytes(bytes: usize) -> Self {
+        Self(vec![0; bytes])
+    }
+
     /// Reads a filter that was written by [`BloomFilter::as_bytes`]; `None` when it has another size.
     pub(crate) fn from_bytes(bytes: &Bytes) -> Option<Self> {
         (bytes.len() == FILTER_BYTES).then(|| Self(bytes.to_vec()))
@@ -78,12 +83,13 @@ impl BloomFilter {
 
     /// Adds all names of a change.
     pub(crate) fn insert_names(&mut self, change: &Change) {
-        for bit in MentionedName::all_of(change).flat_map(MentionedName::bits) {
+        let bytes = self.0.len();
+        for bit in MentionedName::all_of(change).flat_map(|name| name.bits(bytes)) {
             self.0[bit / 8] |= 1 << (bit % 8);
         }
     }
 
     pub(crate) fn may_hold(&self, name: MentionedName) -> bool {
-        name.bits().all(|bit| self.0[bit / 8] & (1 << (bit % 8)) != 0)
+        name.bits(self.0.len()).all(|bit| self.0[bit / 8] & (1 << (bit % 8)) != 0)
     }
 }

@@ -20,6 +20,7 @@ mod record;
 mod bloom_filter;
 mod segment;
 mod segment_file;
+mod segment_index;
 
 mod status_times;
 

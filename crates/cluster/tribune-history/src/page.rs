@@ -1,5 +1,6 @@
 //! Paged reads of the history: forward from a cursor, or backward from the newest change.
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use tribune_core::{Change, ChangeAuthor, Index, Timestamp};
 use crate::cursor::HistoryCursor;
 use crate::filter::HistoryFilter;
 use crate::record::{EntryChanges, HistoryRecord, change_weight};
-use crate::segment::ClosedSegment;
+use crate::segment::{ClosedSegment, SegmentContent, SegmentSummary};
 use crate::timeline::Timeline;
 
 /// Approximate page size limit in bytes. Key changes include values, and each of a thousand streams may hold a page.
@@ -98,7 +99,7 @@ impl Timeline {
         let mut page = PageBuilder::new(filter, limit);
         let mut files = 0;
         for segment in self.closed.iter().filter(|segment| segment.summary.end > after) {
-            if !segment_may_match(segment, filter) {
+            if !may_match(&segment.summary, filter) {
                 continue;
             }
             if files == FILES_PER_PAGE {
@@ -134,8 +135,7 @@ impl Timeline {
             if older.is_some() || page.is_too_old(segment.summary.last_time) {
                 break;
             }
-            // Gaps are reported regardless of the filter.
-            if segment.summary.last_gap.is_none() && !segment_may_match(segment, filter) {
+            if !page.may_add_from(&segment.summary) {
                 continue;
             }
 
@@ -145,8 +145,8 @@ impl Timeline {
             }
 
             files += 1;
-            older = match segment.records() {
-                Ok(records) => page.add_before(before, records.iter().rev().map(Arc::as_ref)),
+            older = match page.add_segment_before(before, segment) {
+                Ok(stopped) => stopped,
                 // The segment was removed in the meantime, along with all older ones.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error.into()),
@@ -158,8 +158,8 @@ impl Timeline {
     }
 }
 
-fn segment_may_match(segment: &ClosedSegment, filter: &HistoryFilter) -> bool {
-    filter.not_before.is_none_or(|time| segment.summary.last_time >= time) && filter.may_match(&segment.summary.names)
+fn may_match(summary: &SegmentSummary, filter: &HistoryFilter) -> bool {
+    filter.not_before.is_none_or(|time| summary.last_time >= time) && filter.may_match(&summary.names)
 }
 
 /// Collects changes until a page is full.
@@ -209,6 +209,47 @@ impl<'a> PageBuilder<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether a newest-first page may get anything from these records. It reports gaps whatever the filter.
+    fn may_add_from(&self, summary: &SegmentSummary) -> bool {
+        summary.last_gap.is_some() || may_match(summary, self.filter)
+    }
+
+    /// Like [`Self::add_before`], for a closed segment. Of a file, it decodes only the blocks that it needs.
+    fn add_segment_before(
+        &mut self,
+        before: HistoryCursor,
+        segment: &ClosedSegment,
+    ) -> io::Result<Option<HistoryCursor>> {
+        let SegmentContent::File(path) = &segment.content else { return self.add_whole_before(before, segment) };
+        let Some(blocks) = segment.blocks(path)? else { return self.add_whole_before(before, segment) };
+        let file = File::open(path)?;
+        let count_at_start = self.changes.len();
+        let bytes_at_start = self.bytes;
+        for block in blocks.iter().rev() {
+            if block.summary.start >= before || !self.may_add_from(&block.summary) {
+                continue;
+            }
+            let Some(records) = block.read(&file) else {
+                tracing::debug!(path = %path.display(), "history file has changed since it was indexed");
+                self.changes.truncate(count_at_start);
+                self.bytes = bytes_at_start;
+                return self.add_whole_before(before, segment);
+            };
+            if let Some(stopped) = self.add_before(before, records.iter().rev()) {
+                return Ok(Some(stopped));
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_whole_before(
+        &mut self,
+        before: HistoryCursor,
+        segment: &ClosedSegment,
+    ) -> io::Result<Option<HistoryCursor>> {
+        Ok(self.add_before(before, segment.records()?.iter().rev().map(Arc::as_ref)))
     }
 
     /// Adds the changes before a position from newest-first records. Returns the stop position if the page fills up.

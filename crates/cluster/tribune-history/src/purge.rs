@@ -21,12 +21,12 @@ impl ClosedSegment {
         match &self.content {
             SegmentContent::Memory(records) => {
                 let content = SegmentContent::Memory(purge_records(records, keys));
-                Ok(Some(Self { summary, content, bytes: self.bytes }))
+                Ok(Some(Self::new(summary, content, self.bytes)))
             }
             SegmentContent::File(path) => {
                 let Some(bytes) = purge_file(path, keys)? else { return Ok(None) };
                 summary.write_beside(path)?;
-                Ok(Some(Self { summary, content: SegmentContent::File(path.clone()), bytes }))
+                Ok(Some(Self::new(summary, SegmentContent::File(path.clone()), bytes)))
             }
         }
     }

@@ -358,7 +358,7 @@ impl Recorder {
 
         // Records missing from the file are now lost.
         self.timeline.floor = self.timeline.floor.max(summary.last_gap.unwrap_or_default());
-        self.timeline.closed.push_back(Arc::new(ClosedSegment { summary, content, bytes }));
+        self.timeline.closed.push_back(Arc::new(ClosedSegment::new(summary, content, bytes)));
 
         let is_newer = |segment: &&Arc<ClosedSegment>| segment.summary.end > self.status_file_end;
         let since = self.timeline.closed.iter().rev().take_while(is_newer).count();

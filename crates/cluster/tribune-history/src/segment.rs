@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,11 +13,12 @@ use crate::bloom_filter::BloomFilter;
 use crate::cursor::HistoryCursor;
 use crate::record::HistoryRecord;
 use crate::segment_file::{read_records, read_whole, write_whole};
+use crate::segment_index::RecordBlock;
 
 /// The records of a segment, in their order.
 pub(crate) type SegmentRecords = imbl::Vector<Arc<HistoryRecord>>;
 
-/// The metadata of a segment, available without reading its records.
+/// The metadata of a segment or of one of its blocks, available without reading its records.
 #[derive(Debug, Clone)]
 pub(crate) struct SegmentSummary {
     pub(crate) start: HistoryCursor,
@@ -47,10 +48,12 @@ struct WrittenSummary {
 impl SegmentSummary {
     /// Creates the summary of an empty segment at `start`.
     pub(crate) fn new(start: HistoryCursor) -> Self {
-        let last_gap = None;
-        let last_time = Timestamp::default();
-        let names = BloomFilter::default();
-        Self { start, end: start, last_gap, last_time, names, weight: 0 }
+        Self::with_filter(start, BloomFilter::default())
+    }
+
+    /// Like [`Self::new`], with this empty filter.
+    pub(crate) fn with_filter(start: HistoryCursor, names: BloomFilter) -> Self {
+        Self { start, end: start, last_gap: None, last_time: Timestamp::default(), names, weight: 0 }
     }
 
     /// Updates the summary for an appended record.
@@ -115,6 +118,8 @@ pub(crate) struct ClosedSegment {
     pub(crate) content: SegmentContent,
     /// The segment's size in bytes, on disk or in memory.
     pub(crate) bytes: u64,
+    /// The blocks of its file, once that has been searched.
+    pub(crate) index: OnceLock<Box<[RecordBlock]>>,
 }
 
 /// The storage of a segment's records.
@@ -125,10 +130,14 @@ pub(crate) enum SegmentContent {
 }
 
 impl ClosedSegment {
+    pub(crate) fn new(summary: SegmentSummary, content: SegmentContent, bytes: u64) -> Self {
+        Self { summary, content, bytes, index: OnceLock::new() }
+    }
+
     /// Opens an existing segment file.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let bytes = fs::metadata(&path)?.len();
-        Ok(Self { summary: SegmentSummary::read_beside(&path, bytes)?, content: SegmentContent::File(path), bytes })
+        Ok(Self::new(SegmentSummary::read_beside(&path, bytes)?, SegmentContent::File(path), bytes))
     }
 
     /// Returns the segment's records. Blocks while a file is read.

@@ -4,7 +4,8 @@
 //! Appended records are never fsynced: data lost in a power failure is replayed from the log or becomes a gap.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -79,23 +80,46 @@ pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::
 /// Returns a file's complete records and the length that they occupy. A file of another version has none. Unreadable
 /// data is logged.
 pub(crate) fn read_records<T: DeserializeOwned>(path: &Path) -> io::Result<(Vec<T>, u64)> {
-    let bytes = fs::read(path)?;
     let mut records = Vec::new();
+    let length = visit_records(path, |record, _| records.push(record))?;
+    Ok((records, length))
+}
+
+/// Like [`read_records`], but passes each record to `visit` with its place in the file.
+pub(crate) fn visit_records<T: DeserializeOwned>(path: &Path, mut visit: impl FnMut(T, Range<u64>)) -> io::Result<u64> {
+    let bytes = fs::read(path)?;
     let Some(mut rest) = bytes.strip_prefix(MAGIC) else {
         tracing::warn!(path = %path.display(), "ignoring a history file that is damaged or has an unknown format");
-        return Ok((records, 0));
+        return Ok(0);
     };
 
+    let offset_of = |rest: &[u8]| (bytes.len() - rest.len()) as u64;
     while let Some((record, after)) = split_record(rest) {
-        records.push(record);
+        visit(record, offset_of(rest)..offset_of(after));
         rest = after;
     }
 
-    let offset = bytes.len() - rest.len();
+    let offset = offset_of(rest);
     if !rest.is_empty() {
         tracing::warn!(path = %path.display(), offset, "ignoring the end of a history file that is truncated or damaged");
     }
-    Ok((records, offset as u64))
+    Ok(offset)
+}
+
+/// Returns the records at this place of a file, or `None` unless complete records fill it.
+pub(crate) fn read_records_at<T: DeserializeOwned>(mut file: &File, place: &Range<u64>) -> Option<Vec<T>> {
+    let mut bytes = vec![0; usize::try_from(place.end - place.start).ok()?];
+    file.seek(SeekFrom::Start(place.start)).ok()?;
+    file.read_exact(&mut bytes).ok()?;
+
+    let mut records = Vec::new();
+    let mut rest = bytes.as_slice();
+    while !rest.is_empty() {
+        let (record, after) = split_record(rest)?;
+        records.push(record);
+        rest = after;
+    }
+    Some(records)
 }
 
 fn split_record<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {

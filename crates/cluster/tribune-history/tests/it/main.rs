@@ -16,6 +16,7 @@ use tribune_history::{
     PastChange, PastEvent, StatusSince,
 };
 
+mod blocks;
 mod outages;
 mod purge;
 
