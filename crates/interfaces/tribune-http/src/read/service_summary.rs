@@ -10,30 +10,43 @@ use tribune_core::state::{CatalogCounts, InstanceView, ServiceView, View};
 use tribune_core::{Authority, Check, FoldedName, HealthStatus, NodeName, Timestamp, Versioned};
 use tribune_history::{History, StatusSince};
 
-/// Summarizes all services that are not healthy, and the first `healthy_limit` of the others. If the caller may read the
-/// whole catalog, this visits only the listed services, and only the instances of the failing ones.
+/// Summarizes all services that are not healthy, and the first `healthy_limit` of the others. Unless ACLs hide a large
+/// part of the catalog, this visits only the listed services, and only the instances of those that fail or are
+/// restricted.
 pub(crate) fn summarize_services(view: View<'_>, healthy_limit: usize, history: &History) -> ServiceDigest {
     let summarize = |service: ServiceView<'_>| summarize_service(view, &service, history);
-    if !view.authority().may_read_whole_catalog() {
+    let Some(restricted) = view.restricted_services() else {
         return ServiceDigest::new(view.services().map(summarize), healthy_limit);
+    };
+
+    let CatalogCounts { services: mut service_count, instances: mut instance_count, .. } =
+        view.state().catalog_counts();
+    let everything = view.state().view(&Authority::Unrestricted);
+    for name in restricted.iter().map(FoldedName::as_str) {
+        service_count -= usize::from(view.service(name).is_none());
+        instance_count -= everything.instances(name).count() - view.instances(name).count();
     }
 
-    let mut failing = view.state().failing_services();
+    // No node may be visited, but `tribune acl status` must learn that the caller relies on reading them.
+    view.authority().allows(Resource::Node, "", Access::Read);
+    let mut to_count = view.state().failing_services();
+    to_count.extend(restricted);
     let mut services = Vec::new();
     let mut healthy = 0;
-    for service in view.services_with_instances() {
+    for service in view.services() {
         if healthy == healthy_limit {
             break;
         }
-        if failing.remove(&service.name().folded()) {
-            services.push(summarize(service));
+        let summary = if to_count.remove(&service.name().folded()) {
+            summarize(service)
         } else {
-            healthy += 1;
-            services.push(ServiceSummary { passing: service.instance_count(), ..without_instances(&service) });
-        }
+            ServiceSummary { passing: service.instance_count(), ..without_instances(&service) }
+        };
+        healthy += usize::from(summary.is_healthy());
+        services.push(summary);
     }
-    services.extend(failing.iter().filter_map(|name| view.service(name.as_str())).map(summarize));
-    let CatalogCounts { services: service_count, instances: instance_count, .. } = view.state().catalog_counts();
+    let remaining = to_count.iter().filter_map(|name| view.service(name.as_str())).map(summarize);
+    services.extend(remaining.filter(|summary| !summary.is_healthy()));
     ServiceDigest { services, service_count, instance_count }
 }
 

@@ -245,12 +245,13 @@ fn summarize_instance(instance: &InstanceView<'_>) -> InstanceSummary {
 }
 
 fn summarize_node(node: &NodeView<'_>, history: &History) -> NodeSummary {
-    let checks = || node.checks().map(|it| it.check);
+    let not_passing: Vec<_> =
+        node.checks().map(|it| it.check).filter(|check| check.value.status != HealthStatus::Passing).collect();
+    let checks = || not_passing.iter().copied();
     let owner = |check: &Versioned<Check>| check.value.service_id.as_ref().map(InstanceId::folded);
     let in_maintenance: BTreeSet<_> = checks().filter(|check| is_maintenance(check)).map(owner).collect();
     let is_expected = |check| in_maintenance.contains(&None) || in_maintenance.contains(&owner(check));
-    let failing: Vec<_> =
-        checks().filter(|check| check.value.status != HealthStatus::Passing && !is_expected(*check)).collect();
+    let failing: Vec<_> = checks().filter(|check| !is_expected(*check)).collect();
     let (status, since) = match failing.iter().map(|check| check.value.status).max() {
         Some(worst) => (worst.as_str(), failing_since(failing.iter().copied(), node.name(), history)),
         None if in_maintenance.is_empty() => (HealthStatus::Passing.as_str(), None),

@@ -1,6 +1,7 @@
 //! Lists that are read through an index equal those that a scan selects, also in the mark of ACL filtering.
 
 use serde_json::{Value, json};
+use tribune_api::summary::{ServiceDigest, ServiceSummary};
 
 use crate::acl::{Caller, bootstrap, start};
 
@@ -69,17 +70,17 @@ async fn a_digest_has_the_unhealthy_services_and_the_first_of_the_others() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     register_fleet(&manager).await;
-    // This rule hides nothing, but all instances are visited for its token.
-    let scanning = manager.with_rules("a", &format!(r#"{READS_ALL} node "other" {{ policy = "deny" }}"#)).await;
+    // This rule hides nothing.
+    let limited = manager.with_rules("a", &format!(r#"{READS_ALL} node "other" {{ policy = "deny" }}"#)).await;
     let counts = |list: &Value| -> Vec<Value> {
         let fields = |it: &Value| json!([it["Name"], it["Tags"], it["Passing"], it["Warning"], it["Critical"]]);
         list.as_array().unwrap().iter().map(fields).collect()
     };
-    let all = counts(&scanning.get("tribune/services").await.json());
+    let all = counts(&limited.get("tribune/services").await.json());
     assert_eq!(counts(&manager.get("tribune/services").await.json()), all);
 
     for (limit, listed) in [(0, vec![6, 7, 8]), (2, vec![0, 1, 6, 7, 8]), (7, (0..10).collect())] {
-        for caller in [&manager, &scanning] {
+        for caller in [&manager, &limited] {
             let digest = caller.get(&format!("tribune/services?healthy-limit={limit}")).await.json();
             assert_eq!(counts(&digest["Services"]), listed.iter().map(|&at| all[at].clone()).collect::<Vec<_>>());
             assert_eq!((&digest["ServiceCount"], &digest["InstanceCount"]), (&json!(10), &json!(12)));
@@ -87,6 +88,45 @@ async fn a_digest_has_the_unhealthy_services_and_the_first_of_the_others() {
     }
     for query in ["healthy-limit", "healthy-limit=-1", "healthy-limit=1&indexes", "healthy-limit=1&service=app1"] {
         assert_eq!(manager.get(&format!("tribune/services?{query}")).await.status, 400, "{query}");
+    }
+}
+
+#[tokio::test]
+async fn a_digest_counts_only_visible_instances() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    register_fleet(&manager).await;
+    for number in 0..20 {
+        let service = json!({"Service": format!("db{number}")});
+        let body = json!({"Node": "host6", "Address": "10.0.0.8", "Service": service});
+        assert_eq!(manager.put("catalog/register", body).await.status, 200);
+    }
+    let deny = |rule: &str| format!(r#"{READS_ALL} {rule} {{ policy = "deny" }}"#);
+    // The last rule hides so many services that all others are scanned.
+    let rules =
+        [r#"node "host1""#, r#"node "host2""#, r#"node "host10""#, r#"service "app7""#, r#"service_prefix "db""#];
+    for (at, rule) in rules.into_iter().enumerate() {
+        let caller = manager.with_rules(&format!("p{at}"), &deny(rule)).await;
+        // The summary of a single service visits all of its instances.
+        let mut all: Vec<ServiceSummary> = Vec::new();
+        for service in manager.get("tribune/services").await.json().as_array().unwrap() {
+            let named = caller.get(&format!("tribune/services?service={}", service["Name"].as_str().unwrap())).await;
+            all.extend(serde_json::from_value::<Vec<ServiceSummary>>(named.json()).unwrap());
+        }
+        let without_times = |mut digest: ServiceDigest| {
+            for it in &mut digest.services {
+                it.since = None;
+                it.down_since = None;
+                it.down_index = None;
+            }
+            digest
+        };
+        for limit in [0, 2, 6, 100] {
+            let found = body_and_mark(&caller, &format!("tribune/services?healthy-limit={limit}")).await;
+            let digest = without_times(serde_json::from_value(found[0].clone()).unwrap());
+            assert_eq!(digest, without_times(ServiceDigest::new(all.clone(), limit)), "{rule}, {limit}");
+            assert_eq!(found[1], true, "{rule}, {limit}");
+        }
     }
 }
 

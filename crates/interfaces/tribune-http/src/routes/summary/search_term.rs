@@ -1,5 +1,7 @@
 //! Decides which names, addresses and ports a search finds, and which of them come first.
 
+use std::borrow::Cow;
+
 use tribune_core::state::{InstanceView, NodeView, ServiceView};
 
 /// The text that is searched for, in lowercase.
@@ -21,7 +23,7 @@ impl SearchTerm {
 
     /// Matches any part of a name, an ID or a tag.
     pub(super) fn match_name(&self, name: &str) -> SearchMatch {
-        let name = name.to_lowercase();
+        let name = lowercase(name);
         if name == self.0 {
             SearchMatch::Exact
         } else if name.contains(&self.0) {
@@ -33,7 +35,7 @@ impl SearchTerm {
 
     /// Matches the start of an address.
     pub(super) fn match_address(&self, address: &str) -> SearchMatch {
-        match address.to_lowercase().strip_prefix(&self.0) {
+        match lowercase(address).strip_prefix(&self.0) {
             Some("") => SearchMatch::Exact,
             Some(_) => SearchMatch::Partial,
             None => SearchMatch::None,
@@ -70,10 +72,22 @@ impl SearchTerm {
         if port != 0 && self.0.strip_prefix(':').unwrap_or(&self.0).parse() == Ok(port) {
             return SearchMatch::Exact;
         }
+        // A term without a bracket or a colon can match only the address.
+        if !self.0.starts_with('[') && !self.0.contains(':') {
+            return self.match_address(address);
+        }
         let endpoint =
             if self.0.starts_with('[') { format!("[{address}]:{port}") } else { format!("{address}:{port}") };
         self.match_address(address).max(self.match_address(&endpoint))
     }
+}
+
+/// Copies only a text that changes, because a search converts every name in the state.
+fn lowercase(text: &str) -> Cow<'_, str> {
+    if text.is_ascii() && !text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(text.to_lowercase())
 }
 
 /// Returns up to `limit` candidates that match, the exact ones first. Otherwise `web-10` to `web-199` could use up the
