@@ -10,7 +10,7 @@ use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use tribune_api::federation::{DatacenterBody, DatacenterState, FederationBody};
-use tribune_api::summary::ServiceDigest;
+use tribune_api::summary::{ServiceDigest, ServiceSummary};
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
 use crate::components::{Condition, StatusCounts, counted};
@@ -93,10 +93,24 @@ impl FederationState {
         request: &PageRequest,
         healthy_limit: Option<usize>,
     ) -> Vec<DatacenterHealth<'_>> {
+        self.read_each(request, |api| async move { count_services_in(&api, healthy_limit).await }).await
+    }
+
+    /// Like [`Self::count_services`], for a page that needs only the service `name`. Other healthy ones may be missing.
+    pub(crate) async fn count_service(&self, request: &PageRequest, name: &str) -> Vec<DatacenterHealth<'_>> {
+        self.read_each(request, |api| async move { count_service_in(&api, name).await }).await
+    }
+
+    async fn read_each<F: Future<Output = Result<DecodedResponse<ServiceDigest>, ApiFailure>>>(
+        &self,
+        request: &PageRequest,
+        read: impl Fn(ApiSession) -> F,
+    ) -> Vec<DatacenterHealth<'_>> {
         join_all(self.members().map(async |link| {
             let api = request.api_in(&link.name);
-            let services = count_services_in(&api, healthy_limit).await;
-            DatacenterHealth { link, services, own_freshness: self.own_freshness, is_own: !api.is_remote }
+            let is_own = !api.is_remote;
+            let services = read(api).await;
+            DatacenterHealth { link, services, own_freshness: self.own_freshness, is_own }
         }))
         .await
     }
@@ -109,6 +123,24 @@ pub(crate) async fn count_services_in(
     healthy_limit: Option<usize>,
 ) -> Result<DecodedResponse<ServiceDigest>, ApiFailure> {
     decode(&api.read_optional(services::target(healthy_limit).parameter("brief", "")).await?)
+}
+
+/// Like [`count_services_in`], but of the healthy services only `name` is certain to be listed.
+async fn count_service_in(api: &ApiSession, name: &str) -> Result<DecodedResponse<ServiceDigest>, ApiFailure> {
+    // The cached list of another datacenter serves the pages of all its services in an outage.
+    if api.is_remote {
+        return count_services_in(api, None).await;
+    }
+
+    let mut response = count_services_in(api, services::OVERVIEW_HEALTHY).await?;
+    let digest = &mut response.value;
+    let is_named = |service: &ServiceSummary| service.name.eq_ignore_ascii_case(name);
+    if digest.omitted() > 0 && !digest.services.iter().any(is_named) {
+        let named: Vec<ServiceSummary> = api.get(services::target(None).parameter("service", name)).await?.value;
+        // That list also has a service whose last instance is gone.
+        digest.services.extend(named.into_iter().find(|service| is_named(service) && service.instances() > 0));
+    }
+    Ok(response)
 }
 
 /// One datacenter with its services.

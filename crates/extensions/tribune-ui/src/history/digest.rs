@@ -52,18 +52,19 @@ impl HistoryDigest {
 
     /// Selects from lines that are ordered newest first.
     fn select(lines: Vec<HistoryLine>) -> Self {
+        let subjects: Vec<_> = lines.iter().map(|line| line.newest().subject_id()).collect();
         let mut totals: HashMap<_, usize> = HashMap::new();
-        for line in &lines {
-            *totals.entry(line.newest().subject_id()).or_default() += 1;
+        for subject in &subjects {
+            *totals.entry(subject).or_default() += 1;
         }
 
         let mut digest = Self::default();
         let mut seen: HashMap<_, usize> = HashMap::new();
         let mut routine_lines = 0;
-        for line in lines {
+        for (line, subject) in lines.into_iter().zip(&subjects) {
             let change = line.newest();
-            let total = totals[&change.subject_id()];
-            let position = seen.entry(change.subject_id()).or_default();
+            let total = totals[subject];
+            let position = seen.entry(subject).or_default();
             *position += 1;
             let is_routine = change.kind == PastChangeKind::Key
                 || change.kind == PastChangeKind::Session

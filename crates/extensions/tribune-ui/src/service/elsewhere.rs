@@ -13,7 +13,11 @@ pub(super) struct OtherDatacenters<'a>(Vec<(DatacenterHealth<'a>, Option<StatusC
 
 impl<'a> OtherDatacenters<'a> {
     pub(super) async fn load(request: &PageRequest, federation: &'a FederationState) -> Self {
-        let all = if federation.is_federated() { federation.count_services(request, None).await } else { Vec::new() };
+        let all = if federation.is_federated() {
+            federation.count_service(request, request.name()).await
+        } else {
+            Vec::new()
+        };
         let with_counts = |datacenter: DatacenterHealth<'a>| {
             let found = datacenter.services().find(|(name, _)| name.eq_ignore_ascii_case(request.name()));
             let counts = found.map(|(_, counts)| counts);

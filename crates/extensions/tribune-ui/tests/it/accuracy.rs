@@ -229,3 +229,23 @@ async fn a_key_cannot_be_renamed_out_of_reach() {
     }
     assert!(!site.has_requested("PUT"));
 }
+
+#[tokio::test]
+async fn a_service_page_does_not_list_all_local_services() {
+    let site = Site::over(&[
+        (
+            "/v1/tribune/datacenters",
+            || json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "direct"}]}),
+        ),
+        ("/v1/tribune/services?brief&stale&cached&dc=dc2", || json!([{"Name": "web", "Critical": 2}])),
+        (
+            "/v1/tribune/services?healthy-limit=100&brief",
+            || json!({"Services": [{"Name": "api", "Passing": 1}], "ServiceCount": 500, "InstanceCount": 900}),
+        ),
+        ("/v1/tribune/services?service=web", || json!([{"Name": "web", "Passing": 7}])),
+        ("/v1/health/service/", || json!([{"Service": {"ID": "web-1"}}])),
+    ]);
+    let text = read_text(&site.get("/ui/dc1/services/web").await);
+    assert!(text.contains("dc1 7 of 7 local dc2 0 of 2"), "{text}");
+    assert!(!site.has_requested("GET /v1/tribune/services?brief&stale&dc=dc1"));
+}
