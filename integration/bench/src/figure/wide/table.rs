@@ -187,7 +187,9 @@ fn ui() -> Vec<WideCase> {
         case("UI folder list", page("GET /ui/dc1/kv/bench/tree/", "000/")).without_peer().server([JustChanged(NewKey)]),
         case("UI key page", page("GET /ui/dc1/kv/{key}", "rev-")).without_peer().server([JustChanged(FIRST_KEY)]),
         case("UI search", page("GET /ui/dc1/search?q=web-0001", "web-00010")).without_peer().server([REPEATED]),
-        case("UI history", page("GET /ui/dc1/history", "node-0000")).without_peer().server([JustChanged(FIRST_KEY)]),
+        case("UI history", page("GET /ui/dc1/history", r#"data-key="change "#))
+            .without_peer()
+            .server([JustChanged(FIRST_KEY)]),
         case("UI federation", page("GET /ui/dc1/federation", "web-failing")).without_peer().server([REPEATED]),
     ]
 }
