@@ -59,12 +59,13 @@ fn a_forwarded_read_crosses_the_wan_compressed_unless_it_has_keys() {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_forwarded_read_does_not_transfer_what_the_mirror_has() {
+fn a_forwarded_read_does_not_transfer_a_mirrored_body() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)];
     let settings = FederationSettings { program: Program::Tribune, ..FederationSettings::linked(members) };
     let federation = Federation::invite(&settings).unwrap();
     federation.wait_joined().unwrap();
-    let (home, source) = (federation.dc(0), federation.dc(1));
+    let home = federation.dc(0);
+    let source = federation.dc(1);
     let token = home.management_token().unwrap();
     let request = |method, target: &str| Request::new(method, target).header("X-Consul-Token", &token);
     let register = |number: usize, port: usize| {

@@ -175,13 +175,18 @@ async fn changes_in_a_row_reach_the_cache_without_a_pause_until_they_are_many() 
         fixture.check(&uri, "identity", version).await;
     }
 
+    let change = async |versions| {
+        for version in versions {
+            fixture.version.send_replace(version);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    // These use up the burst.
+    change(100..400).await;
     let before = fixture.world.sent().len();
-    for version in 1000..1200 {
-        fixture.version.send_replace(version);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    change(1000..1200).await;
     let calls = fixture.world.sent().len() - before;
-    assert!(calls <= 45, "{calls}");
+    assert!(calls <= 21, "{calls}");
 }
 
 #[tokio::test(start_paused = true)]
