@@ -7,12 +7,12 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::{CommonFeatureLevel, FeatureLevel, Index, Timestamp};
 
 use crate::acl::{bootstrap, prepare, start};
-use crate::node::{TIMEOUT, TestNode, in_no_time};
+use crate::node::{TIMEOUT, TestNode};
 
 async fn set_check(node: &TestNode, status: &str) {
     let body = format!(
@@ -151,24 +151,28 @@ async fn stream_sends_new_changes_and_resumes_from_a_cursor() {
 
 #[tokio::test]
 async fn a_stream_sends_changes_in_a_row_without_a_pause() {
-    let node = TestNode::start().await;
-    set_check(&node, "passing").await;
-    tokio::time::pause();
-    let moment = std::time::Duration::from_millis(2);
+    let node = TestNode::simulated(None).await;
     // A follower of keys does not even pause after changes to other keys.
     for (filter, other_keys) in [("kind=key", &[][..]), ("prefix=app/", &["x", "y"][..])] {
         let request = Request::get(format!("/v1/tribune/history?{filter}")).header("accept", "text/event-stream");
         let mut stream = node.http.handle(&mut request.body(Body::empty()).unwrap()).await.into_body();
+        // The first page may be read on another thread, for which a paused clock would not wait.
+        node.put_ok("/v1/kv/app/a", filter).await;
+        next_event(&mut stream).await;
+        tokio::time::pause();
         for round in 0..3 {
             let write = async {
                 for key in other_keys.iter().chain(&["app/a"]) {
-                    tokio::time::sleep(moment).await;
-                    in_no_time(node.put_ok(&format!("/v1/kv/{key}"), &format!("{filter} {round}"))).await;
+                    node.put_ok(&format!("/v1/kv/{key}"), &format!("{filter} {round}")).await;
                 }
+                Instant::now()
             };
-            let (event, ()) = tokio::join!(timeout(10 * moment, next_event(&mut stream)), write);
-            assert!(event.expect(filter).contains("app/a"));
+            let receive = async { (next_event(&mut stream).await, Instant::now()) };
+            let ((event, received_at), written_at) = tokio::join!(receive, write);
+            assert!(event.contains("app/a"), "{event}");
+            assert_eq!(received_at, written_at, "{filter}");
         }
+        tokio::time::resume();
     }
 }
 

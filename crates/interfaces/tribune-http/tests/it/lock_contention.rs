@@ -6,9 +6,10 @@ use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde_json::json;
 use tokio::time::{Instant, pause, timeout};
+use tribune_core::acl::DefaultPolicy;
 
-use crate::acl::{bootstrap, start};
-use crate::node::{TestNode, in_no_time};
+use crate::acl::{bootstrap, prepare};
+use crate::node::TestNode;
 
 /// Less than a contender has to use its turn.
 const MOMENT: Duration = Duration::from_millis(20);
@@ -23,7 +24,7 @@ async fn sessions(node: &TestNode, count: usize) -> Vec<String> {
 }
 
 async fn lock(node: &TestNode, action: &str, session: &str) -> bool {
-    in_no_time(node.put(&format!("/v1/kv/lock?{action}={session}"), "")).await.json() == true
+    node.put(&format!("/v1/kv/lock?{action}={session}"), "").await.json() == true
 }
 
 /// Waits in line, and returns the session with the holder that it was shown.
@@ -34,19 +35,19 @@ async fn contend<'a>(node: &TestNode, session: &'a str, index: u64) -> (&'a str,
 
 #[tokio::test]
 async fn of_concurrent_acquisitions_only_the_winner_enters_the_log() {
-    let node = TestNode::start().await;
+    let node = TestNode::simulated(None).await;
     let sessions = sessions(&node, 32).await;
     pause();
     let paths: Vec<_> = sessions.iter().map(|session| format!("/v1/kv/lock?acquire={session}")).collect();
     let before = node.replica.state().index().0;
-    let responses = in_no_time(join_all(paths.iter().map(|path| node.put(path, "")))).await;
+    let responses = join_all(paths.iter().map(|path| node.put(path, ""))).await;
     assert_eq!(responses.iter().filter(|response| response.json() == true).count(), 1);
     assert_eq!(node.replica.state().index().0 - before, 1);
 }
 
 #[tokio::test]
 async fn a_release_wakes_one_contender_and_the_next_if_that_does_not_acquire() {
-    let node = TestNode::start().await;
+    let node = TestNode::simulated(None).await;
     let sessions = sessions(&node, 5).await;
     pause();
     assert!(lock(&node, "acquire", &sessions[0]).await);
@@ -76,7 +77,7 @@ async fn a_release_wakes_one_contender_and_the_next_if_that_does_not_acquire() {
 
 #[tokio::test]
 async fn contenders_whose_sessions_have_ended_hold_up_no_other() {
-    let node = TestNode::start().await;
+    let node = TestNode::simulated(None).await;
     let sessions = sessions(&node, 5).await;
     pause();
     assert!(lock(&node, "acquire", &sessions[0]).await);
@@ -87,7 +88,7 @@ async fn contenders_whose_sessions_have_ended_hold_up_no_other() {
         assert!(timeout(MOMENT, line.next()).await.is_err());
     }
     for session in &sessions[1..4] {
-        in_no_time(node.put_ok(&format!("/v1/session/destroy/{session}"), "")).await;
+        node.put_ok(&format!("/v1/session/destroy/{session}"), "").await;
     }
     assert!(lock(&node, "release", &sessions[0]).await);
     assert_eq!(timeout(MOMENT, line.count()).await, Ok(4));
@@ -95,7 +96,7 @@ async fn contenders_whose_sessions_have_ended_hold_up_no_other() {
 
 #[tokio::test]
 async fn a_contender_in_a_lock_delay_holds_up_no_other() {
-    let node = TestNode::start().await;
+    let node = TestNode::simulated(None).await;
     let sessions = sessions(&node, 2).await;
     node.put_ok("/v1/kv/lock", "").await;
     let index = node.get("/v1/kv/lock").await.index();
@@ -107,7 +108,7 @@ async fn a_contender_in_a_lock_delay_holds_up_no_other() {
 
 #[tokio::test]
 async fn only_writers_queue_and_a_revocation_ends_their_wait() {
-    let node = start().await;
+    let node = prepare(TestNode::simulated(Some(DefaultPolicy::Deny)).await).await;
     let root = bootstrap(&node).await;
     root.request("PUT", "catalog/register", NODE).await;
     let holder = root.request("PUT", "session/create", SESSION).await.json()["ID"].as_str().unwrap().to_owned();
@@ -122,9 +123,9 @@ async fn only_writers_queue_and_a_revocation_ends_their_wait() {
     }
 
     let own = writer.get("acl/token/self").await.json();
-    in_no_time(root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "")).await;
+    root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
     assert_eq!(timeout(MOMENT, second).await.unwrap().status, 403);
-    in_no_time(root.put(&format!("kv/lock?release={holder}"), json!(1))).await;
+    root.put(&format!("kv/lock?release={holder}"), json!(1)).await;
     assert_eq!(timeout(MOMENT, first).await.unwrap().status, 200);
     assert_eq!(timeout(MOMENT, reading).await.unwrap().status, 200);
 }

@@ -23,6 +23,7 @@ use tribune_http::{
     event_router,
 };
 use tribune_local::{FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation};
+use tribune_raft::simulation::SimulatedDisk;
 use tribune_raft::{LeaderService, Replica, ReplicaStorage, ServerInfo};
 
 use crate::event::Post;
@@ -149,7 +150,7 @@ impl TestNode {
     }
 
     pub(crate) async fn with(entry: EntrySettings, change: impl FnOnce(&mut DatacenterApiConfig)) -> Self {
-        Self::build(entry, change, |_| Arc::new(NoAccessControl)).await
+        Self::build(ReplicaStorage::Memory, entry, change, |_| Arc::new(NoAccessControl)).await
     }
 
     /// Starts a node with ACLs that denies by default.
@@ -177,10 +178,23 @@ impl TestNode {
             config.name = datacenter;
             change(config);
         };
-        Self::build(EntrySettings::default(), change, authorizer).await
+        Self::build(ReplicaStorage::Memory, EntrySettings::default(), change, authorizer).await
+    }
+
+    /// Starts a node whose log needs no thread, so that a paused clock does not jump ahead during a write. Each write
+    /// takes up to 5 ms. With a default policy, it has ACLs.
+    pub(crate) async fn simulated(default: Option<DefaultPolicy>) -> Self {
+        let authorizer = |replica: &Replica| -> Arc<dyn Authorizer> {
+            let Some(default) = default else { return Arc::new(NoAccessControl) };
+            let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default };
+            Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope))
+        };
+        Self::build(ReplicaStorage::Simulated(SimulatedDisk::new(1)), EntrySettings::default(), |_| {}, authorizer)
+            .await
     }
 
     async fn build(
+        storage: ReplicaStorage,
         settings: EntrySettings,
         change: impl FnOnce(&mut DatacenterApiConfig),
         authorizer: impl FnOnce(&Replica) -> Arc<dyn Authorizer>,
@@ -192,8 +206,7 @@ impl TestNode {
             name: name.clone(),
             address: "127.0.0.1:8300".parse().unwrap(),
         };
-        let config =
-            tribune_raft::Config { bootstrap: true, ..tribune_raft::Config::new(ReplicaStorage::Memory, server) };
+        let config = tribune_raft::Config { bootstrap: true, ..tribune_raft::Config::new(storage, server) };
         let replica = Replica::start(config).await.unwrap();
         let node =
             Node { meta: SmallMap::from(vec![("rack".into(), "a".into())]), ..Node::new(name.clone(), "127.0.0.1") };
@@ -245,19 +258,6 @@ impl TestNode {
         let response = self.put(uri, body).await;
         assert_eq!(response.status, 200, "{uri}: {}", response.text());
     }
-}
-
-/// Runs a write while a paused clock stands still. It would otherwise jump ahead whenever the log's thread is working.
-pub(crate) async fn in_no_time<T>(write: impl Future<Output = T>) -> T {
-    // openraft sleeps before it reports two flushes at the same instant.
-    tokio::time::advance(Duration::from_millis(1)).await;
-    let (done, running) = std::sync::mpsc::channel::<()>();
-    // Tokio does not advance the clock during a blocking task.
-    let brake = tokio::task::spawn_blocking(move || running.recv_timeout(TIMEOUT));
-    let output = write.await;
-    drop(done);
-    assert_eq!(brake.await.unwrap(), Err(std::sync::mpsc::RecvTimeoutError::Disconnected));
-    output
 }
 
 impl TestResponse {
