@@ -190,7 +190,7 @@ async fn changes_in_a_row_reach_the_cache_without_a_pause_until_they_are_many() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_of_another_datacenter_transfers_only_what_its_base_lacks() {
+async fn a_read_of_another_datacenter_transfers_only_a_delta_to_its_base() {
     for is_relayed in [false, true] {
         let world = World::default();
         let (version, versions) = watch::channel(1);
