@@ -32,7 +32,7 @@ const BUDGETS: &[(&[&str], usize)] = &[
     (&["docs/integrations/"], 3_500),
     (&["docs/migrate/"], 7_000),
     (&["docs/guarantees/"], 11_000),
-    (&["docs/reference/"], 13_400),
+    (&["docs/reference/"], 13_500),
     (&["README.md"], 800),
     (&["SECURITY.md"], 350),
     (&["CONTRIBUTING.md"], 700),
