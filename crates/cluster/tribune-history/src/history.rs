@@ -114,8 +114,8 @@ impl History {
         }
     }
 
-    /// Records the changes of a batch. Must be called for every batch in log order, while its state is the newest. Never
-    /// blocks.
+    /// Records the changes of a batch. Must be called for every batch in log order, while its state is the newest.
+    /// Never blocks.
     pub fn record(&self, mut batch: AppliedChanges) {
         // After a restart, log replay would fill the queue with changes that are already recorded.
         let end = self.end().index;
@@ -198,8 +198,8 @@ impl History {
         }
     }
 
-    /// Returns when a service that has no usable instance in `state` lost its last one. Returns `None` if it has one, or
-    /// if this server did not see that happen. It does not check permissions.
+    /// Returns when a service that has no usable instance in `state` lost its last one. Returns `None` if it has one,
+    /// or if this server did not see that happen. It does not check permissions.
     pub fn outage_start(&self, state: &State, service: &FoldedName, now: Timestamp) -> Option<OutageStart> {
         self.0.outages.load().start(state, service, now)
     }

@@ -4,9 +4,9 @@
 //! write, that doubles the calls to every follower, and the next entry queues behind the notice. A notice is therefore
 //! held back briefly, and dropped if an append follows, because that has the same commit index or a later one.
 //!
-//! No acknowledgement depends on a notice: a follower that has forwarded a write learns of the commit from the reply. One
-//! is sent at once after an isolated write, and whenever a follower waits for it to serve a read, so only stale reads
-//! and watchers at a follower can see the last write of a burst later.
+//! No acknowledgement depends on a notice: a follower that has forwarded a write learns of the commit from the reply.
+//! One is sent at once after an isolated write, and whenever a follower waits for it to serve a read, so only stale
+//! reads and watchers at a follower can see the last write of a burst later.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::types::TypeConfig;
 
-/// The bounds of the gap between two writes of a burst, which is also the time for which a notice is held back. The upper
-/// one covers a client's round trip between availability zones.
+/// The bounds of the gap between two writes of a burst, which is also the time for which a notice is held back. The
+/// upper one covers a client's round trip between availability zones.
 const BURST_GAP_MIN: Duration = Duration::from_micros(500);
 const BURST_GAP_MAX: Duration = Duration::from_millis(5);
 

@@ -33,8 +33,8 @@ use crate::types::{
 use crate::visible_index::VisibleIndex;
 use crate::watches::TopicWatches;
 
-/// Number of touched topics from which a batch, such as the deletion of a large tree, counts as large. All watchers then
-/// check their own topics, which takes less time than looking for those of each.
+/// Number of touched topics from which a batch, such as the deletion of a large tree, counts as large. All watchers
+/// then check their own topics, which takes less time than looking for those of each.
 const LARGE_BATCH_TOPICS_MIN: usize = 50_000;
 
 /// The state machine of one replica.

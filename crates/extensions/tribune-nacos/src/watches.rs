@@ -133,8 +133,8 @@ impl<S: FollowedSubject> SharedWatches<S> {
         self.join(subject, caller, caller.holder(Some(&authority)))
     }
 
-    /// Like [`SharedWatches::subscribe`], but also succeeds while no server can resolve the token, because the Go client
-    /// subscribes only once after it has reconnected. The API still authorizes each read.
+    /// Like [`SharedWatches::subscribe`], but also succeeds while no server can resolve the token, because the Go
+    /// client subscribes only once after it has reconnected. The API still authorizes each read.
     pub(crate) async fn subscribe_unless_denied(
         self: &Arc<Self>,
         subject: &S,

@@ -110,7 +110,8 @@ impl Client {
         decode_response(&outcome?, ResponseSource::Agent)
     }
 
-    /// Records the outcome of a read that was `sent` then. Returns the last known response and its age if that is better.
+    /// Records the outcome of a read that was `sent` then. Returns the last known response and its age if that is
+    /// better.
     pub(crate) fn update_fallback(
         &self,
         request: &ApiRequest,

@@ -84,7 +84,8 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns the access to the services of other datacenters, or `None` if this server cannot federate.
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>>;
 
-    /// Like [`ServerOperations::remote_catalogs`], for reads that other datacenters must not count as uses of a service.
+    /// Like [`ServerOperations::remote_catalogs`], for reads that other datacenters must not count as uses of a
+    /// service.
     fn remote_catalogs_for_inspection(&self) -> Option<Arc<dyn RemoteCatalogs>> {
         self.remote_catalogs()
     }

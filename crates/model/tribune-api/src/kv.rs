@@ -106,7 +106,8 @@ pub struct KvPair {
 }
 
 impl KvPair {
-    /// Returns whether this entry, stored at `key`, is a Nacos configuration that needs a second key for its attributes.
+    /// Returns whether this entry, stored at `key`, is a Nacos configuration that needs a second key for its
+    /// attributes.
     pub fn has_nacos_attributes_at(&self, key: &str) -> bool {
         key.split('/').next() == Some(KEY_ROOT) && own_flags(self.flags) & HAS_ATTRIBUTES != 0
     }

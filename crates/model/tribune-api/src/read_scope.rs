@@ -41,8 +41,8 @@ pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_
     is_stale && is_copied && !query.has_flag("cached") && fits_remote_cache(route, query)
 }
 
-/// The cache has no coordinates and no configuration entries. Its list of services has only names and tags, and its list
-/// of nodes has no checks.
+/// The cache has no coordinates and no configuration entries. Its list of services has only names and tags, and its
+/// list of nodes has no checks.
 fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.get("node-meta").is_some();
     if route.kind == RouteKind::ServiceList && selects_instances() {
@@ -54,8 +54,8 @@ fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
         && query.sameness_group().is_none()
 }
 
-/// Returns whether a read is for the overview of another datacenter. It is never forwarded, so that viewing a page about
-/// all datacenters sends no token to any of them.
+/// Returns whether a read is for the overview of another datacenter. It is never forwarded, so that viewing a page
+/// about all datacenters sends no token to any of them.
 pub fn is_remote_overview(route: &ApiRoute, query: &QueryParameters) -> bool {
     route.kind == RouteKind::ServiceOverview
         && query.has_flag("brief")

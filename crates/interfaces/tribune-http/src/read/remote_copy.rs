@@ -1,5 +1,5 @@
-//! `?stale` and `?cached` reads of one other datacenter, served from this server's copy. The local state is not read, so
-//! they need no leader. A stale read that the copy cannot answer is handed back to the front end, which forwards it.
+//! `?stale` and `?cached` reads of one other datacenter, served from this server's copy. The local state is not read,
+//! so they need no leader. A stale read that the copy cannot answer is handed back to the front end, which forwards it.
 //!
 //! The index is one that a forwarded read accepts ([`IndexOffset`]). Only a `?cached` read with ACLs, which is never
 //! forwarded, has a [content index](crate::read::content_index).

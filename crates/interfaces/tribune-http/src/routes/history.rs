@@ -366,7 +366,8 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
     Ok(acls.respond(JsonBody::from(context.client.run_in_pool(list).await??)))
 }
 
-/// Returns the checks of a node or a service, or else all failing ones. Those with one status are ordered by node and ID.
+/// Returns the checks of a node or a service, or else all failing ones. Those with one status are ordered by node and
+/// ID.
 fn select_checks<'a>(view: View<'a>, node: Option<&FoldedName>, service: Option<&FoldedName>) -> Vec<CheckView<'a>> {
     match (node, service) {
         (None, None) => [view.checks_in(CheckClass::Critical), view.checks_in(CheckClass::Warning)].concat(),

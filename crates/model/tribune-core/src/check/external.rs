@@ -6,9 +6,9 @@
 //!      └── conditional writes
 //! ```
 //!
-//! A monitor lasts for one term, and starts from the stored statuses. Each round compares its verdicts with the catalog,
-//! so a failed write is repeated. Every write depends on the index that the check had, so it neither revives a check nor
-//! replaces a newer definition.
+//! A monitor lasts for one term, and starts from the stored statuses. Each round compares its verdicts with the
+//! catalog, so a failed write is repeated. Every write depends on the index that the check had, so it neither revives a
+//! check nor replaces a newer definition.
 //!
 //! `second_opinion.rs` decides when a failure is more than the leader's own, and `silence.rs` what a probe without any
 //! answer means. This module runs no probes and reads no clock.

@@ -89,7 +89,8 @@ pub struct SliceChanges {
     /// A subscriber skips the kinds of records that a later version has added.
     #[serde(deserialize_with = "crate::maybe_known::skip_unknown_variants")]
     pub records: Vec<SnapshotRecord>,
-    /// Applied first. Includes the former spellings of changed records, which the subscriber's own subscribers may have.
+    /// Applied first. Includes the former spellings of changed records, which the subscriber's own subscribers may
+    /// have.
     pub(super) removed: Vec<RecordName>,
     /// `None` if the topic is always sent whole.
     pub(super) position: Option<SlicePosition>,

@@ -213,8 +213,8 @@ impl LinkTable {
         }
     }
 
-    /// Returns the entry of a datacenter. What it says over a working link outranks a report that its servers have left.
-    /// The directory keeps the report, so that they learn of it and refute it everywhere.
+    /// Returns the entry of a datacenter. What it says over a working link outranks a report that its servers have
+    /// left. The directory keeps the report, so that they learn of it and refute it everywhere.
     pub(super) fn entry(&self, name: &DatacenterName) -> Option<Cow<'_, DatacenterEntry>> {
         let mut entry = Cow::Borrowed(self.directory.get(name)?);
         let link = self.links.get(name).filter(|link| link.endpoint().is_some());

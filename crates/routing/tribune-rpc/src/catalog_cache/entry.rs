@@ -53,7 +53,8 @@ pub(crate) struct CatalogSlice {
     pub(crate) records: FoundRecords,
     /// The replica that the next changes apply to.
     followed: FollowedSlice,
-    /// The version of the catalog that the records are from. `None` if that is unknown, as with a server of version 0.1.
+    /// The version of the catalog that the records are from. `None` if that is unknown, as with a server of version
+    /// 0.1.
     position: Option<CatalogPosition>,
     /// The staleness of the server when it responded.
     staleness: Duration,

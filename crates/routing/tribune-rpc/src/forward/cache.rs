@@ -48,8 +48,8 @@ pub(crate) struct ForwardCacheEntry {
     response: Arc<ForwardedResponse>,
     /// The time at which it was last confirmed as current.
     confirmed_at: Instant,
-    /// The time until which the servers had nothing newer to offer. Unlike a confirmation, this does not reduce the age:
-    /// they may have been behind themselves.
+    /// The time until which the servers had nothing newer to offer. Unlike a confirmation, this does not reduce the
+    /// age: they may have been behind themselves.
     verified_at: Instant,
     /// How far the data may then have been behind the leader.
     lag: Duration,

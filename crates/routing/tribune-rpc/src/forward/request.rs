@@ -115,8 +115,8 @@ pub struct ForwardedRequest {
 pub enum HoldPolicy {
     /// For the hold timeout. For API requests, whose failure the application would have to handle.
     Always,
-    /// Until the outage has lasted for the hold timeout. For reads whose fallback may be outdated: they get current data
-    /// after a short outage, and are not all delayed during a long one. Also for the requests of lock holders.
+    /// Until the outage has lasted for the hold timeout. For reads whose fallback may be outdated: they get current
+    /// data after a short outage, and are not all delayed during a long one. Also for the requests of lock holders.
     AtStartOfOutage,
     /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
     /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a

@@ -4,7 +4,8 @@
 //!   GET ?contender ─▶ in line ─▶ first: waits until the key is free ─▶ response ─▶ PUT ?acquire ─▶ in line ─▶ log
 //! ```
 //!
-//! Consul's clients use only the second queue. Each server has its own, so as many contenders race as there are servers.
+//! Consul's clients use only the second queue. Each server has its own, so as many contenders race as there are
+//! servers.
 
 use std::sync::Arc;
 use std::time::Duration;

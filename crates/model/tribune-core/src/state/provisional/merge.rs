@@ -201,7 +201,8 @@ impl MergeKey {
         value.unwrap_or(MergeValue::Absent)
     }
 
-    /// Returns whether the record is an ephemeral instance or a check of one, which a leader removes from a failed node.
+    /// Returns whether the record is an ephemeral instance or a check of one, which a leader removes from a failed
+    /// node.
     fn is_ephemeral_in(&self, row: Option<&Arc<NodeRow>>) -> bool {
         match self.value_in(row) {
             MergeValue::Instance(instance) => is_ephemeral(instance),

@@ -146,8 +146,8 @@ impl DatacenterMirror {
         }
     }
 
-    /// Returns the age below which a client's own records of a topic are newer than all that this copy knows of it. Zero
-    /// if the copy has the topic, or knows that it is absent or withheld.
+    /// Returns the age below which a client's own records of a topic are newer than all that this copy knows of it.
+    /// Zero if the copy has the topic, or knows that it is absent or withheld.
     pub(in crate::mirror) fn gap(&self, topic: &Topic, now: Instant) -> Duration {
         let has_list = *topic == Topic::Services && self.copy.header().is_some();
         if self.is_denied() || has_list || self.copy.content(topic).is_some() {

@@ -18,7 +18,8 @@ impl AccessObserver for VisitCounter {
     fn note_refused(&self, _: &Permission) {}
 }
 
-/// Returns the records that are visited while a target is silent, among `others` instances each with and without probes.
+/// Returns the records that are visited while a target is silent, among `others` instances each with and without
+/// probes.
 fn visits_during_silence(others: usize) -> usize {
     let names: Vec<_> = (0..others).map(|number| format!("web-{number}")).collect();
     let mut world = MonitoredWorld::new(RULES, &format!("db-1 db-2 {}", names.join(" ")));
