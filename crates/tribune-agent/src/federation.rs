@@ -93,6 +93,8 @@ pub(crate) struct Federation {
     gate: WanGate,
     /// The datacenters in `takeover.datacenter`, which need no link while they run Consul.
     consul_datacenters: Vec<DatacenterName>,
+    /// The other datacenters in the settings of the federation, each with its key.
+    configured_names: Vec<(&'static str, DatacenterName)>,
     /// The last error of `retry_join_wan` or of an invitation.
     join_failure: Arc<ArcSwapOption<String>>,
     /// The generation of this datacenter's CA that each of the others has confirmed.
@@ -163,6 +165,7 @@ impl Federation {
             describer,
             gate,
             consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
+            configured_names: settings.federation.written_names(),
             join_failure: Arc::default(),
             confirmed_roots: Arc::default(),
             transport,

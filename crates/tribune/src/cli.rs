@@ -4,6 +4,7 @@
 
 mod connection;
 mod conversion;
+mod datacenter_names;
 mod entrypoint;
 mod flag;
 mod go_flags;

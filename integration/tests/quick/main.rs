@@ -46,6 +46,7 @@ mod service_clients;
 mod slow_suites;
 mod terminal_text;
 mod tidy;
+mod unknown_datacenters;
 mod validation;
 mod wakeup_coverage;
 

@@ -159,6 +159,11 @@ impl ConsulDatacenters {
         self.datacenters.contains_key(datacenter)
     }
 
+    /// Returns the datacenters that are listed.
+    pub fn names(&self) -> impl Iterator<Item = &DatacenterName> {
+        self.datacenters.keys()
+    }
+
     /// Returns whether a datacenter has gone back to Consul, after a request over its link has failed with `status`.
     pub async fn has_returned(&self, datacenter: &DatacenterName, status: StatusCode) -> bool {
         let until = Instant::now() + UNDO_NOTICE_MAX;

@@ -3,6 +3,7 @@
 mod datacenter_state;
 mod problems;
 mod remedies;
+mod unknown_names;
 
 use std::collections::BTreeSet;
 
@@ -19,6 +20,7 @@ use crate::timestamp::format_rfc3339;
 pub use datacenter_state::DatacenterState;
 pub use problems::primary_disagreement;
 pub use remedies::invitation_steps;
+pub use unknown_names::describe_unknown_datacenter;
 
 /// The server tag that holds its version.
 const VERSION_TAG: &str = "tribune";

@@ -9,6 +9,7 @@ mod entry;
 mod index_offset;
 mod promotion;
 mod records;
+mod references;
 mod status;
 mod term;
 mod trust;
@@ -29,6 +30,7 @@ pub use records::{
     CopyPosition, FederatedRecords, RemoteCatalogs, RemoteServiceList, RemoteWatch, SearchScope, ServiceSearch,
     StaleCopyRead,
 };
+pub use references::{ReferencePlace, ReferenceSearch, UnknownDatacenters};
 pub use status::{CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict};
 pub use term::DecisionTerm;
 pub use trust::{DatacenterTrust, RESTRICTIONS_MAX, Restrictions};

@@ -225,6 +225,7 @@ impl ServerOperations for ServerApi {
                 let mut status = local_status(local.datacenter.clone(), &local.pool, &local.own_info.id);
                 status.join_failure = self.has_retry_join_wan.then(|| NO_FEDERATION.to_owned());
                 status.is_rehearsal = self.is_rehearsal;
+                status.consul_datacenters = self.consul_datacenters.iter().flat_map(|it| it.names()).cloned().collect();
                 return status;
             };
             federation.links.check(waits).await;

@@ -14,6 +14,7 @@ use tribune_api::invitation::{EnrolledHostBody, InvitationBody};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
 use tribune_api::summary::ServiceSummary;
+use tribune_core::federation::ReferenceSearch;
 use tribune_core::node_lease::leased_nodes;
 use tribune_core::state::{CheckClass, CheckView, NodeClass, ServiceOutline};
 use tribune_core::{Authority, DatacenterName, NodeName};
@@ -51,6 +52,9 @@ impl FactReader {
             self.acl_primary.as_ref().map(|configured| replica.state().federation().primary(configured).clone());
         links.compare_with(&state, own, primary.as_ref() == Some(own));
         let now = SystemTime::now().into();
+        let is_secondary = primary.as_ref().is_some_and(|primary| primary != own);
+        let caller = &Authority::Unrestricted;
+        links.find_unknown_datacenters(ReferenceSearch { state: &state, caller, is_secondary, now });
         let mut responses = StatusResponses {
             datacenter: own.to_string(),
             node: self.node.to_string(),

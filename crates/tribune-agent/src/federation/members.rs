@@ -46,6 +46,8 @@ impl Federation {
             !(has_api && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
         });
         status.is_rehearsal = self.is_rehearsal;
+        status.configured_names.clone_from(&self.configured_names);
+        status.consul_datacenters.clone_from(&self.consul_datacenters);
         let mut is_alone = self.consul_datacenters.is_empty();
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {
             other.cache_age = self.mirror.cache_age(&other.entry.name);

@@ -9,6 +9,7 @@ use tribune_client::federation::{self, AddDatacenterOutcomeBody, FederationBody}
 use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on};
+use super::datacenter_names::warn_about_names;
 use super::incomplete::end_incomplete;
 use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
@@ -230,6 +231,7 @@ fn remove(FederationMemberArguments { name, connection }: &FederationMemberArgum
 fn restrict(FederationPatternArguments { pattern, connection }: &FederationPatternArguments) -> CommandResult {
     let failure = format!("Failed to restrict {pattern}");
     connection.send(&failure, async |client| client.restrict_datacenters(pattern).await)?;
+    warn_about_names(connection, [pattern.as_str()]);
     succeed_with(format!(
         "Datacenters that match {pattern} are restricted. Each other datacenter applies this as soon as the change \
          reaches it; check with tribune federation.\n"

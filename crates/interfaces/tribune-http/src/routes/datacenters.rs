@@ -11,6 +11,7 @@ use serde::Serialize;
 use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::{headers, json};
 use tribune_core::acl::{Access, Resource};
+use tribune_core::federation::ReferenceSearch;
 use tribune_core::state::{InstanceCounts, View};
 use tribune_core::{CallError, FoldedName, ReadConsistency};
 
@@ -110,9 +111,13 @@ async fn describe_federation(context: Authorized<ServerContext>, query: Query) -
     };
     let has_acls = context.dc.authorizer.default_policy().is_some();
     let primary = has_acls.then(|| context.primary_datacenter());
+    let now = SystemTime::now().into();
     if let Some(own) = status.datacenters.first().map(|local| local.entry.name.clone()) {
-        status.compare_with(&context.dc.discovery.state(), &own, primary.as_ref() == Some(&own));
+        let state = context.dc.discovery.state();
+        status.compare_with(&state, &own, primary.as_ref() == Some(&own));
+        let is_secondary = primary.as_ref().is_some_and(|primary| *primary != own);
+        status.find_unknown_datacenters(ReferenceSearch { state: &state, caller: &authority, is_secondary, now });
     }
-    let body = FederationBody::new(&status, SystemTime::now().into(), primary.as_ref(), disclosure);
+    let body = FederationBody::new(&status, now, primary.as_ref(), disclosure);
     Ok(json::to_vec(&body, query.layout)?.into())
 }

@@ -104,6 +104,8 @@ pub enum ProblemKind {
     DatacenterNotAdded,
     /// A sameness group names only unknown datacenters.
     DanglingGroup,
+    /// The name of a datacenter that does not exist is written somewhere.
+    DatacenterUnknown,
     /// Datacenters disagree about the primary.
     PrimaryDisagreement,
     /// The copy of another datacenter's services is outdated, incomplete or not saved.

@@ -12,6 +12,7 @@ use tribune_core::federation::{
 use tribune_core::{DatacenterName, Timestamp};
 
 use super::remedies::FederationRemedies;
+use super::unknown_names::describe_unknown_names;
 use super::{DatacenterState, FederationDisclosure, first_certificate_end, list_distinct};
 use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity, format_age, format_time};
 
@@ -130,6 +131,7 @@ pub(super) fn find(
         problems.extend(conflicts.map(|it| describe_conflict(it, &remedies.for_conflict(it), disclosure)));
     }
     problems.extend(describe_dangling_groups(status, disclosure));
+    problems.extend(describe_unknown_names(status));
     problems.extend(primary_disagreement(status));
     problems.extend(status.cache_problems.iter().map(|(name, problem)| describe_cache(name, *problem)));
     problems.extend(members().filter_map(|datacenter| describe_old_certificate(datacenter, now, disclosure)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use super::{ClusterId, DatacenterEntry, DatacenterTrust};
+use super::{ClusterId, DatacenterEntry, DatacenterTrust, UnknownDatacenters};
 use crate::config_entry::{ConfigKind, SamenessGroup, WILDCARD};
 use crate::ids::DatacenterName;
 use crate::state::State;
@@ -26,6 +26,12 @@ pub struct FederationStatus {
     pub not_added: Vec<DatacenterName>,
     /// The sameness groups that name other datacenters, none of which is known.
     pub dangling_groups: Vec<SmolStr>,
+    /// The names that are written somewhere, although no datacenter has them.
+    pub unknown_datacenters: UnknownDatacenters,
+    /// The datacenters that this server's configuration names, each with its key.
+    pub configured_names: Vec<(&'static str, DatacenterName)>,
+    /// The datacenters that may still run Consul, and then have no status.
+    pub consul_datacenters: Vec<DatacenterName>,
     /// The datacenters whose services this server would not fully know in a partition.
     pub cache_problems: Vec<(DatacenterName, CacheProblem)>,
     /// Whether this datacenter has the built-in CA. No other shares it, so only invitations can connect them.

@@ -34,6 +34,16 @@ pub struct WanSettings {
     pub has_configured_primary: bool,
 }
 
+impl WanSettings {
+    /// Returns the datacenters that these settings name, each with its key.
+    pub(crate) fn written_names(&self) -> Vec<(&'static str, DatacenterName)> {
+        let relays = self.via.iter().map(|name| (VIA, name.clone()));
+        // The relays are also the default of the other list.
+        let cached = self.replicate_from.iter().filter(|name| !self.via.contains(name));
+        relays.chain(cached.map(|name| (REPLICATE_FROM, name.clone()))).collect()
+    }
+}
+
 pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
     let description = "the only datacenters that this server connects to; they relay to the others. Empty means all";
     let texts = config.get(VIA, Vec::<String>::new(), description);

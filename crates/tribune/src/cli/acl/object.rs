@@ -7,6 +7,7 @@ use tribune_client::{ApiQuery, Client, Error};
 use super::object_arguments::ObjectFormat;
 use super::object_text::PrintableObject;
 use crate::cli::connection::ScopeArguments;
+use crate::cli::datacenter_names::warn_about_names_in;
 use crate::cli::output::{CommandResult, succeed_with};
 
 /// Length of a full UUID. A shorter ID is treated as a prefix.
@@ -102,13 +103,17 @@ pub(super) fn query_one<T: ManagedObject>(
 /// Creates an object and prints the result.
 pub(super) fn create<T: ManagedObject>(scope: &ScopeArguments, format: &ObjectFormat, object: &T) -> CommandResult {
     let create = async |client: Client| client.create_acl_object(object, scope.datacenter()).await;
-    format.print(&scope.connection.send(&format!("Failed to create new {}", T::NOUN), create)?)
+    let created = scope.connection.send(&format!("Failed to create new {}", T::NOUN), create)?;
+    warn_about_names_in(&scope.connection, object);
+    format.print(&created)
 }
 
 /// Updates an object and prints the result.
 pub(super) fn update<T: ManagedObject>(scope: &ScopeArguments, format: &ObjectFormat, object: &T) -> CommandResult {
     let update = async |client: Client| client.update_acl_object(object, scope.datacenter()).await;
-    format.print(&scope.connection.send(&format!("Error updating {} {:?}", T::NOUN, object.key()), update)?)
+    let updated = scope.connection.send(&format!("Error updating {} {:?}", T::NOUN, object.key()), update)?;
+    warn_about_names_in(&scope.connection, object);
+    format.print(&updated)
 }
 
 pub(super) fn delete<T: ManagedObject>(scope: &ScopeArguments, key: &str) -> CommandResult {

@@ -4,6 +4,7 @@ use anyhow::bail;
 
 use super::{expected_index, read_document};
 use crate::cli::connection::ScopeArguments;
+use crate::cli::datacenter_names::warn_about_names_in;
 use crate::cli::flag::parse_whole_number;
 use crate::cli::output::{CommandResult, succeed_with};
 
@@ -38,5 +39,6 @@ pub(super) fn run(arguments: &ConfigWriteArguments) -> CommandResult {
     if !is_written {
         bail!("Config entry not updated: {entry}");
     }
+    warn_about_names_in(&scope.connection, &document);
     succeed_with(format!("Config entry written: {entry}\n"))
 }

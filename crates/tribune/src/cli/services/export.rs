@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use tribune_client::config_entry;
 
 use crate::cli::connection::ScopeArguments;
+use crate::cli::datacenter_names::warn_about_names;
 use crate::cli::output::{CommandResult, succeed_with};
 
 const KIND: &str = "exported-services";
@@ -49,6 +50,7 @@ pub(super) fn run(arguments: &ServicesExportArguments) -> CommandResult {
             client.put_config_entry(&entry, cas, scope.datacenter()).await
         })?;
         if is_written {
+            warn_about_names(&scope.connection, peers.split(',').map(str::trim));
             return succeed_with(format!("Successfully exported service {name:?} to cluster peers {peers:?}\n"));
         }
     }
