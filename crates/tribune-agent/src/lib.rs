@@ -60,6 +60,7 @@ mod daemon;
 
 pub use banner::startup_banner;
 pub use daemon::{Daemon, DaemonExit, LEAVE_TIME_MAX};
+pub use tribune_local::{DRAIN_MARKER, is_drain};
 
 #[cfg(test)]
 #[path = "../../model/tribune-core/src/fuzzer.rs"]

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tribune_core::acl::TokenSecret;
-use tribune_core::check::{MaintenanceRequest, truncate_output};
+use tribune_core::check::{MaintenanceRequest, ProbeObservation, truncate_output};
 use tribune_core::{
     CallError, Catalog, CheckId, CheckKind, CheckSpec, HealthStatus, InstanceId, Node, ServiceInstance,
 };
@@ -19,7 +19,7 @@ use crate::config::{Config, FileDefinitions};
 use crate::error::Error;
 use crate::import::FIRST_RESULT_WAIT;
 use crate::probe::Prober;
-use crate::registry::{ExistingChecks, PutResult, RegistryKey, TtlRenewal};
+use crate::registry::{ExistingChecks, PutResult, RegistryKey, TtlRenewal, is_drain};
 use crate::snapshot::{AgentSnapshot, RegisteredService, Registrar, RegistrationOrigin};
 use crate::store::{RegistrationStore, StoreWriter};
 use crate::sync::{ProvisionalTargets, SyncProgress};
@@ -196,14 +196,15 @@ impl LocalAgent {
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), Error> {
         let permit = self.state.store.reserve().await?;
         let key = id.folded();
-        let saving = self.state.update_registry(|registry, now| {
+        let (outdated, saving) = self.state.update_registry(|registry, now| {
             let mut ops = Vec::new();
+            let outdated = registry.end_drain(&key, &mut ops, now);
             if !registry.remove_check(&key, &mut ops, now) {
                 return Err(Error::UnknownCheck(id.clone()));
             }
-            Ok(permit.submit(ops))
+            Ok((outdated, permit.submit(ops)))
         })?;
-        self.state.save_and_sync(RegistryKey::Check(key), true, saving).await
+        self.state.save_and_sync_with(RegistryKey::Check(key), outdated, true, saving).await
     }
 
     /// Renews a TTL check. The renewal survives a crash once this returns, which rarely requires a write.
@@ -238,6 +239,21 @@ impl LocalAgent {
         self.state.update_registry(|registry, now| registry.probe_now(&id.folded(), now))
     }
 
+    /// Like [`Self::probe_now`], and waits for the result, to which no threshold applies. Returns `None` if no probed
+    /// check has this ID.
+    pub async fn probe_and_wait(&self, id: &CheckId) -> Option<ProbeObservation> {
+        let key = id.folded();
+        loop {
+            let result = self.state.update_registry(|registry, now| {
+                registry.probe_now(&key, now).then(|| registry.next_probe_result(&key))
+            })?;
+            // Otherwise the check was replaced meanwhile.
+            if let Ok(seen) = result.await {
+                return Some(seen);
+            }
+        }
+    }
+
     /// Enables or disables maintenance mode for a service or the whole node. Maintenance excludes it from discovery.
     pub async fn set_maintenance(&self, service: Option<&InstanceId>, enable: bool, reason: &str) -> Result<(), Error> {
         self.apply_maintenance(self.maintenance_check(service, enable, reason)?, enable).await
@@ -266,8 +282,9 @@ impl LocalAgent {
 
     async fn apply_maintenance(&self, spec: CheckSpec, enable: bool) -> Result<(), Error> {
         // Maintenance mode is a critical check with a reserved ID.
-        let is_enabled = self.snapshot().check(spec.id.as_str()).is_some();
-        if is_enabled == enable {
+        let present = self.snapshot().check(spec.id.as_str()).map(|check| check.spec.notes.clone());
+        let becomes_drain = enable && is_drain(&spec.notes) && !present.as_deref().is_some_and(is_drain);
+        if present.is_some() == enable && !becomes_drain {
             return Ok(());
         }
         if !enable {

@@ -336,11 +336,23 @@ impl AgentState {
         changed: bool,
         saving: PendingWrite,
     ) -> Result<(), Error> {
+        self.save_and_sync_with(key, BTreeSet::new(), changed, saving).await
+    }
+
+    /// Like [`Self::save_and_sync`], and sends the `related` registrations in the same round, which orders them safely.
+    pub(crate) async fn save_and_sync_with(
+        &self,
+        key: RegistryKey,
+        related: BTreeSet<RegistryKey>,
+        changed: bool,
+        saving: PendingWrite,
+    ) -> Result<(), Error> {
         let synced = async {
             if !changed {
                 return;
             }
-            let keys = BTreeSet::from([key.clone()]);
+            let mut keys = related;
+            keys.insert(key.clone());
             tokio::select! {
                 biased;
                 pushed = self.push_changes(keys) => if let Err(error) = pushed {

@@ -56,6 +56,7 @@ pub use import::{FIRST_RESULT_WAIT, ImportedRegistrations, ImportedTtlResult};
 pub use owned_child::OwnedChild;
 pub use probe::{ExternalProber, ProbeCertificate, ProbeCredentials, TrustedAuthorities, has_recent_shortage};
 pub use program::run_program;
+pub use registry::{DRAIN_MARKER, is_drain};
 pub use snapshot::{AgentSnapshot, RegisteredCheck, RegisteredService, RegistrationOrigin};
 pub use sync::{EXPIRY_MARK_PREFIX, ProvisionalTargets, SYNC_STALL_TIMEOUT, SyncProgress};
 pub use sync_authorizer::{OwnAuthority, SyncAuthorizer, SyncToken};

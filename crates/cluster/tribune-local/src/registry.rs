@@ -7,6 +7,7 @@
 mod aliases;
 mod check_put;
 mod checks;
+mod drains;
 mod ephemeral;
 mod import;
 mod saved_states;
@@ -17,7 +18,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use tribune_core::check::ProbeObservation;
 use tribune_core::{Check, CheckKind, CheckMachine, CheckSpec, FoldedName, HealthStatus, ServiceInstance, Timestamp};
 
 use crate::config::CheckSettings;
@@ -27,6 +30,7 @@ use crate::store::{SavedCheckState, StoreOperation};
 use crate::sync_authorizer::SyncToken;
 
 pub(crate) use checks::TtlRenewal;
+pub use drains::{DRAIN_MARKER, is_drain};
 pub(crate) use saved_states::STATUS_REFRESH_INTERVAL;
 pub(crate) use timers::DueAction;
 
@@ -80,6 +84,8 @@ struct ScheduledMachine {
     generation: u64,
     scheduled: Option<Timestamp>,
     probe: Option<AbortHandle>,
+    /// The requests that wait for the result of the next probe.
+    waiters: Vec<oneshot::Sender<ProbeObservation>>,
     output_due: Option<Timestamp>,
     /// Whether a critical alert was sent, so that recovery needs an alert too.
     alerted: bool,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tracing::{debug, warn};
 use tribune_core::check::{CheckChange, ProbeObservation};
 use tribune_core::{CheckKind, CheckMachine, CheckSpec, FoldedName, HealthStatus, Timestamp};
@@ -60,7 +61,7 @@ impl LocalRegistry {
     }
 
     /// Stops the `old` check, if there is one, and starts the `new` one.
-    fn replace_check(
+    pub(super) fn replace_check(
         &mut self,
         new: IncomingCheck<'_>,
         old: Option<&RegisteredCheck>,
@@ -105,6 +106,7 @@ impl LocalRegistry {
             generation: self.generations,
             scheduled: None,
             probe: None,
+            waiters: Vec::new(),
             output_due: None,
             alerted,
             logged,
@@ -164,7 +166,7 @@ impl LocalRegistry {
         }
     }
 
-    fn target_of(&self, spec: &CheckSpec) -> u64 {
+    pub(super) fn target_of(&self, spec: &CheckSpec) -> u64 {
         let service = spec.service_id.as_ref().and_then(|id| self.view.service(id.as_str()));
         spec.target_digest(service.map(|service| &service.instance))
     }
@@ -217,6 +219,10 @@ impl LocalRegistry {
             return;
         }
         machine.probe = None;
+        for waiter in machine.waiters.drain(..) {
+            // The request may have ended.
+            let _ = waiter.send(seen.clone());
+        }
         let status = seen.status;
         let output = seen.output.clone();
         let change = machine.machine.record_result(now, seen);
@@ -236,6 +242,17 @@ impl LocalRegistry {
         let is_probed = self.machines.get_mut(key).is_some_and(|machine| machine.machine.probe_now(now));
         self.schedule_check(key);
         is_probed
+    }
+
+    /// Returns a receiver for the result of a check's next probe. It is closed if the check is replaced or removed.
+    pub(crate) fn next_probe_result(&mut self, key: &FoldedName) -> oneshot::Receiver<ProbeObservation> {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(machine) = self.machines.get_mut(key).filter(|it| it.machine.is_probed()) {
+            // This bounds the list by the number of open requests.
+            machine.waiters.retain(|waiter| !waiter.is_closed());
+            machine.waiters.push(sender);
+        }
+        receiver
     }
 
     /// Renews a TTL check with the status that a client reports.

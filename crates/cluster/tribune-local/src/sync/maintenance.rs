@@ -13,7 +13,7 @@ use tribune_core::{Authority, CallError, CheckKind, CheckSpec, FoldedName, Servi
 use super::PROPOSALS_MAX;
 use crate::agent_state::AgentState;
 use crate::error::Error;
-use crate::registry::{PutResult, RegistryKey};
+use crate::registry::{PutResult, RegistryKey, is_drain};
 use crate::snapshot::Registrar;
 use crate::sync_authorizer::SyncToken;
 
@@ -81,8 +81,12 @@ impl AgentState {
                 None => None,
             };
             let mut put = PutResult::default();
+            let mut outdated = BTreeSet::new();
             // With another owner, the requester had permission for another service.
             if owner == service.as_ref() {
+                if !enable || !is_drain(&spec.notes) {
+                    outdated = registry.end_drain(&id.folded(), &mut put.ops, now);
+                }
                 if enable {
                     let spec = CheckSpec { is_adopted: true, ..spec };
                     registry.put_check(spec, CheckKind::Maintenance, &Registrar::client(None), now, &mut put);
@@ -90,10 +94,14 @@ impl AgentState {
                     put.changed = registry.remove_check(&id.folded(), &mut put.ops, now);
                 }
             }
-            Some((put.changed, permit.submit(put.ops)))
+            Some((put.changed, outdated, permit.submit(put.ops)))
         });
 
-        let Some((has_changed, saving)) = applied else { return Ok(false) };
+        let Some((has_changed, outdated, saving)) = applied else { return Ok(false) };
+        // The server lets the instances return once the request is confirmed, so their checks must arrive first.
+        if let Err(error) = self.push_changes(outdated).await {
+            warn!(check = %id, %error, "failed to sync the checks after a drain");
+        }
         saving.wait().await?;
         if has_changed {
             metrics::counter!("tribune.maintenance.adopted").increment(1);

@@ -17,6 +17,7 @@ use tribune_core::state::{LIVENESS_CHECK, NodeView};
 use tribune_core::{
     Authority, CatalogOp, Check, CheckId, Command, CommandOutcome, FoldedName, State, Topic, Transaction, TxnOp,
 };
+use tribune_local::is_drain;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -26,6 +27,19 @@ use crate::server_context::ServerContext;
 
 /// How long a request waits for the agent. A reachable one needs a read, an fsync and a write.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reason of the plain maintenance into which a drain turns before it ends.
+const DRAIN_ENDING: &str = "The drain is ending.";
+
+/// How often the agent is asked to end a drain. Without its confirmation, the request fails.
+const DRAIN_END_ATTEMPTS: usize = 3;
+
+/// What enabling does to maintenance that is already on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PresentReason {
+    Keep,
+    Replace,
+}
 
 /// A request that the caller may make, and its node in one state.
 struct PermittedMaintenance<'a> {
@@ -38,17 +52,41 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn set_maintenance(mut context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    let confirmed = change_and_wait(&mut context, MaintenanceParameters::from_query(&query)?).await?;
+    let parameters = MaintenanceParameters::from_query(&query)?;
+    if !parameters.enable {
+        end_drain(&mut context, parameters).await?;
+    }
+    let present = if is_drain(parameters.reason) { PresentReason::Replace } else { PresentReason::Keep };
+    let confirmed = change_and_wait(&mut context, parameters, present).await?;
     if !confirmed {
         metrics::counter!("tribune.maintenance.unconfirmed").increment(1);
     }
     Ok(json::to_vec(&MaintenanceBody { confirmed }, query.layout)?.into())
 }
 
+/// Turns a drain into plain maintenance, which makes the agent discard the results from before the restart. Disabling
+/// takes effect before the agent learns of it, so those results would otherwise put the instance back into service.
+async fn end_drain(context: &mut Authorized<ServerContext>, disable: MaintenanceParameters<'_>) -> Result<(), Error> {
+    let state = context.dc.replica.confirmed_state().await?;
+    context.authority = context.dc.current_authority(&state, &context.authority).await?;
+    if !PermittedMaintenance::find(&state, &context.authority, disable)?.has_drain_to_end(context) {
+        return Ok(());
+    }
+    let plain = MaintenanceParameters { enable: true, reason: DRAIN_ENDING, ..disable };
+    for _ in 0..DRAIN_END_ATTEMPTS {
+        if change_and_wait(context, plain, PresentReason::Replace).await? {
+            return Ok(());
+        }
+    }
+    let text = "The node's agent has not confirmed the end of the drain, so maintenance stays enabled: try again";
+    Err(ApiError::new(409, text).into())
+}
+
 /// Records the request, again if a concurrent sync of the agent overwrites it. Returns whether it is confirmed.
 async fn change_and_wait(
     context: &mut Authorized<ServerContext>,
     parameters: MaintenanceParameters<'_>,
+    present: PresentReason,
 ) -> Result<bool, Error> {
     let mut state = context.dc.replica.confirmed_state().await?;
     let topic = Topic::Node(FoldedName::new(parameters.node));
@@ -57,7 +95,7 @@ async fn change_and_wait(
     loop {
         context.authority = context.dc.current_authority(&state, &context.authority).await?;
         let target = PermittedMaintenance::find(&state, &context.authority, parameters)?;
-        match target.request.progress(target.node) {
+        match target.progress(present) {
             MaintenanceProgress::Done => return Ok(true),
             MaintenanceProgress::Pending if was_recorded => {}
             MaintenanceProgress::Opposed if was_recorded => {
@@ -123,6 +161,29 @@ impl<'a> PermittedMaintenance<'a> {
         } else {
             Err(refuse_unseen())
         }
+    }
+
+    fn stored_check(&self) -> Option<&Check> {
+        self.node.check(self.request.spec.id.as_str()).map(|it| &it.check.value)
+    }
+
+    fn progress(&self, present: PresentReason) -> MaintenanceProgress {
+        let has_other_reason = self.stored_check().is_some_and(|check| *check.notes != *self.request.spec.notes);
+        match self.request.progress(self.node) {
+            MaintenanceProgress::Done if has_other_reason && present == PresentReason::Replace => {
+                MaintenanceProgress::Unrecorded
+            }
+            progress => progress,
+        }
+    }
+
+    /// Returns whether the target's agent has a drain. The instances of a failed host are out of service anyway.
+    fn has_drain_to_end(&self, context: &ServerContext) -> bool {
+        let Some(check) = self.stored_check() else { return false };
+        let is_ending = &*check.notes == DRAIN_ENDING && MaintenanceRequest::recorded_in(check).is_some();
+        (is_drain(&check.notes) || is_ending)
+            && self.needs_adoption(context)
+            && !self.node.checks().any(|it| is_failed_host(it.check))
     }
 
     /// Returns whether an agent owns the target's checks.

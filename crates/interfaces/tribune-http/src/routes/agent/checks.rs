@@ -1,7 +1,7 @@
 //! Handlers for `/v1/agent/check…`: the checks of this node and its services.
 
 use axum::Router;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use tribune_api::agent::{AgentCheckDefinition, CheckUpdate};
 use tribune_api::convert::parse_check_status;
@@ -15,6 +15,7 @@ use crate::error::{Error, unknown_check};
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::list_filter::ListFilter;
 use crate::read::selection::CompiledFilter;
+use crate::response::JsonBody;
 use crate::routing::{get, put};
 
 pub(super) fn routes() -> Router<Guarded<AgentContext>> {
@@ -97,11 +98,22 @@ async fn update_check(context: Authorized<AgentContext>, id: PathTail, body: Byt
 }
 
 /// Runs a check immediately, for an operator who has just fixed a problem. Consul has no such endpoint.
-async fn run_check(context: Authorized<AgentContext>, PathTail(id): PathTail) -> Result<(), Error> {
-    context.registration_access().change_check(&id)?;
-    let is_probed = CheckId::new(id.as_str()).is_ok_and(|id| context.agent.probe_now(&id));
+/// With `?result`, it responds with the result of that probe.
+async fn run_check(context: Authorized<AgentContext>, PathTail(id): PathTail, query: Query) -> Result<Response, Error> {
+    // The operator of a client host may deploy its instances, although it may write no service.
+    if !context.authority.is_agent_operator() {
+        context.registration_access().change_check(&id)?;
+    }
     let unknown = || ApiError::not_found(format!("This agent does not run a check with ID {id:?}"));
-    if is_probed { Ok(()) } else { Err(unknown().into()) }
+    let id = CheckId::new(id.as_str()).map_err(|_| unknown())?;
+    if !query.has_flag("result") {
+        return if context.agent.probe_now(&id) { Ok(().into_response()) } else { Err(unknown().into()) };
+    }
+
+    // The output is omitted, because the caller's permission may have ended during the probe.
+    let seen = context.agent.probe_and_wait(&id).await.ok_or_else(unknown)?;
+    let result = serde_json::json!({"Status": seen.status.to_string()});
+    Ok(JsonBody::from(json::to_vec(&result, query.layout)?).into_response())
 }
 
 /// Updates a TTL check. Any other check is an error.
