@@ -11,6 +11,12 @@ pub fn leader() -> ApiQuery<String> {
     ApiQuery::new(ApiRequest::get(&["status", "leader"]))
 }
 
+/// Reads the time on which the servers agree, as the field `Time` of an object, in RFC 3339 format. Consul and Tribune
+/// 0.1 respond with a string instead.
+pub fn agreed_time() -> ApiQuery<serde_json::Value> {
+    ApiQuery::new(ApiRequest::get(&["status", "leader"]).with_parameter("time", ""))
+}
+
 /// Lists the addresses of all voters.
 pub fn peers() -> ApiQuery<Vec<String>> {
     ApiQuery::new(ApiRequest::get(&["status", "peers"]))

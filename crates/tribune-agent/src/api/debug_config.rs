@@ -270,6 +270,8 @@ fn dns_fields(settings: &Settings) -> DebugFields {
     let dns = &settings.dns;
     let zone = &settings.dns.zone;
     let soa = &settings.dns.zone.soa;
+    let service_ttls: BTreeMap<_, _> =
+        settings.service_ttls.iter().map(|(name, ttl)| (name, go_duration(*ttl))).collect();
     vec![
         ("DNSARecordLimit", json!(zone.a_record_limit)),
         ("DNSAltDomain", json!(zone.alt_domain.as_ref().map(ToString::to_string).unwrap_or_default())),
@@ -283,6 +285,7 @@ fn dns_fields(settings: &Settings) -> DebugFields {
         ("DNSRecursorTimeout", json!(go_duration(dns.recursor_timeout))),
         ("DNSRecursors", json!(dns.recursors)),
         ("DNSSOA", json!({"Expire": soa.expire, "Minttl": soa.min_ttl, "Refresh": soa.refresh, "Retry": soa.retry})),
+        ("DNSServiceTTL", json!(service_ttls)),
         ("DNSUDPAnswerLimit", json!(zone.udp_answer_limit.unwrap_or(if zone.enable_truncate { 0 } else { 3 }))),
     ]
 }

@@ -124,6 +124,8 @@ pub struct Settings {
     pub dns: tribune_dns::Config,
     /// All configured recursors if any of them is a hostname that must be resolved. Otherwise empty.
     pub named_recursors: Vec<String>,
+    /// The TTLs of service records as configured, for `/v1/agent/self`.
+    pub service_ttls: BTreeMap<String, Duration>,
     /// Settings for running and syncing checks.
     pub checks: CheckSettings,
     /// The checks that the leader runs for nodes without an agent.
@@ -287,6 +289,7 @@ impl Settings {
             http,
             dns,
             named_recursors,
+            service_ttls: config.peek("dns_config.service_ttl").unwrap_or_default(),
             unapplied: BTreeMap::new(),
             // Last, because a key is known only once it has been read.
             written: WrittenKeys::of(config),
