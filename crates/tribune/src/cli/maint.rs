@@ -1,13 +1,20 @@
 //! `tribune maint`: controls maintenance mode for a node or service.
 
-use std::collections::BTreeMap;
+mod cover;
+mod drain;
+mod drain_view;
 
-use anyhow::bail;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use tribune_api::GoDuration;
 use tribune_client::Client;
 use tribune_client::agent::{self, HealthCheck};
 use tribune_client::maintenance::MaintenanceParameters;
 
 use super::connection::ConnectionArguments;
+use super::health::parse_positive_duration;
 use super::output::{CommandResult, OutputFormat, replace_controls, succeed_with, succeed_with_json};
 
 /// ID of the node maintenance check.
@@ -39,6 +46,16 @@ pub(super) struct MaintArguments {
     /// Datacenter of the node. Requires -node, and defaults to the agent's.
     #[arg(long, value_name = "NAME")]
     datacenter: Option<String>,
+    /// With -enable, returns once the servers no longer answer with the instance, and its DNS TTL and this time have
+    /// passed. After -disable, the instance is then served only when its checks have passed again.
+    #[arg(long, value_name = "DURATION", value_parser = parse_drain_time)]
+    drain: Option<Duration>,
+    /// Lets -drain take the last healthy instance of a service. Otherwise it asks at a terminal, and fails elsewhere.
+    #[arg(long)]
+    force: bool,
+    /// Maximum wait of -drain for each confirmation by the servers. Defaults to 30s.
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -46,21 +63,14 @@ pub(super) struct MaintArguments {
 }
 
 pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
+    validate(arguments)?;
     let MaintArguments { enable, disable, .. } = *arguments;
-    if enable && disable {
-        bail!("Only one of -enable or -disable may be provided");
-    }
-    if !enable && !arguments.reason.is_empty() {
-        bail!("Reason may only be provided with -enable");
-    }
-    if !enable && !disable && !arguments.service.is_empty() {
-        bail!("Service requires either -enable or -disable");
+    if let Some(pause) = arguments.drain {
+        arguments.format.require_text("without -enable and -disable")?;
+        return drain::run(arguments, pause);
     }
     if let Some(node) = &arguments.node {
         return change_through_servers(arguments, node);
-    }
-    if arguments.datacenter.is_some() {
-        bail!("Datacenter may only be provided with -node");
     }
 
     let connection = &arguments.connection;
@@ -86,6 +96,21 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     let failure = format!("Error {action} service maintenance");
     connection.send(&failure, async |client| client.set_service_maintenance(service, reason).await)?;
     succeed_with(format!("Service maintenance is now {state} for {service:?}\n"))
+}
+
+fn validate(arguments: &MaintArguments) -> anyhow::Result<()> {
+    let MaintArguments { enable, disable, force, drain, timeout, .. } = *arguments;
+    ensure!(!(enable && disable), "Only one of -enable or -disable may be provided");
+    ensure!(enable || arguments.reason.is_empty(), "Reason may only be provided with -enable");
+    ensure!(enable || disable || arguments.service.is_empty(), "Service requires either -enable or -disable");
+    ensure!(arguments.node.is_some() || arguments.datacenter.is_none(), "Datacenter may only be provided with -node");
+    ensure!(enable || drain.is_none(), "-drain may only be provided with -enable");
+    ensure!(drain.is_some() || (!force && timeout.is_none()), "-force and -timeout may only be provided with -drain");
+    Ok(())
+}
+
+fn parse_drain_time(text: &str) -> Result<Duration, String> {
+    if text.parse() == Ok(GoDuration(0)) { Ok(Duration::ZERO) } else { parse_positive_duration(text) }
 }
 
 fn change_through_servers(arguments: &MaintArguments, node: &str) -> CommandResult {

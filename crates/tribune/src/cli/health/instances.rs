@@ -84,17 +84,29 @@ pub(super) fn show(
     }
 
     note_missing_results("instances", entries.len(), response.is_filtered);
+    let verdict = print_entries(entries, &unreachable, is_federated, format, scope)?;
+    Ok(if is_current { verdict } else { ServiceVerdict::Degraded })
+}
+
+/// Prints these instances, and returns their state as a whole.
+pub(super) fn print_entries(
+    entries: Vec<HealthEntry>,
+    unreachable: &[String],
+    is_federated: bool,
+    format: &OutputFormat,
+    scope: &ScopeArguments,
+) -> anyhow::Result<ServiceVerdict> {
+    let failure = "Error reading when the checks changed";
     let failing = entries.iter().filter(|entry| status_of(&entry.checks) != "passing");
     let datacenters = failing.map(|entry| &entry.node.datacenter).filter(|name| !unreachable.contains(name)).collect();
-    let times = scope.connection.send(&failure, async |client| Ok(query_times(&client, datacenters).await))?;
-    let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, &unreachable)).collect();
+    let times = scope.connection.send(failure, async |client| Ok(query_times(&client, datacenters).await))?;
+    let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, unreachable)).collect();
     instances.sort_by_key(|instance| STATUSES.iter().position(|status| *status == instance.status));
     format.write(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
 
     let [critical, warning, maintenance, passing] =
         STATUSES.map(|status| instances.iter().filter(|it| it.status == status).count());
-    let verdict = ServiceVerdict::of(&ServiceSummary { passing, warning, critical, maintenance, ..Default::default() });
-    Ok(if is_current { verdict } else { ServiceVerdict::Degraded })
+    Ok(ServiceVerdict::of(&ServiceSummary { passing, warning, critical, maintenance, ..Default::default() }))
 }
 
 /// Asks each datacenter when its failing checks changed. Omits the datacenters that do not respond.
