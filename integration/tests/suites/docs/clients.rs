@@ -8,5 +8,6 @@ mod monitoring;
 mod nginx;
 mod patroni;
 pub(crate) mod prometheus;
+mod rolling_deployment;
 mod snippet;
 mod system_resolvers;
