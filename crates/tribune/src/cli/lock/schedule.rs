@@ -1,8 +1,8 @@
 //! Decides whether a start of `tribune lock -once-per` runs the job.
 //!
 //! Calendar periods would run it twice for starts around midnight, and a fixed pause would skip a start that is a
-//! second early. Each run therefore sets the earliest time of the next, which is one period after its own earliest time.
-//! That is the generic cell rate algorithm: starts may be early by a tenth of the period, but cannot add that up.
+//! second early. Each run therefore sets the earliest time of the next, which is one period after its own earliest
+//! time. That is the generic cell rate algorithm: starts may be early by a tenth of the period, but cannot add that up.
 
 use std::time::Duration;
 
