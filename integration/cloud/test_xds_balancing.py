@@ -21,6 +21,28 @@ class BalancingTest(DeploymentTest):
             self.assertEqual(results[light] + results[heavy], 2000, client)
             self.assertTrue(400 <= results[light] <= 600, (client, results))
 
+    def test_calls_follow_a_traffic_rule_from_every_zone_and_switch_without_errors(self):
+        def set_shares(**shares):
+            rule = [{"Tag": tag, "Share": share} for tag, share in shares.items()]
+            entry = {"Kind": "service-traffic", "Name": self.name, "Shares": rule}
+            self.deployment.servers[0].call("PUT", "/v1/config", entry)
+
+        near, far, canary = backends()
+        set_shares(blue=90, green=10)
+        self.register(near, Tags=["blue"], Locality={"Zone": "a"})
+        self.register(far, Tags=["blue"], Locality={"Zone": "b"})
+        self.register(canary, Tags=["green"], Locality={"Zone": "b"})
+        clients = Clients(self, [self.deployment.client], "-zone=a")
+        clients.converge(self.name, {near, canary}, meanwhile={UNAVAILABLE})
+        # The bounds are five standard deviations from the mean.
+        for client, results in clients.call(self.name, 2500).items():
+            self.assertEqual(results[near] + results[canary], 2500, client)
+            self.assertTrue(175 <= results[canary] <= 325, (client, results))
+        for blue, green, expected in [(0, 1, canary), (1, 0, near)]:
+            set_shares(blue=blue, green=green)
+            clients.converge(self.name, {expected}, meanwhile={near, canary})
+            clients.expect(self.name, {expected})
+
     def test_calls_stay_in_the_zone_and_fail_over_and_back_without_errors(self):
         near, far, _ = backends()
         self.register(near, Locality={"Zone": "a"})

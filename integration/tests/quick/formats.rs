@@ -190,6 +190,9 @@ fn record(release: &Path) -> Result<()> {
     server = server.configured(&json!({"alerts": {"webhook": format!("http://{}/", webhook.address())}})).initialized();
     let remote = Machine::new("remote").federated(&server.invite("-datacenter=dc2"));
     let agent = server.operator();
+    // The cache of the other datacenter then has the record with which a slice carries a rule.
+    let rule = json!({"Kind": "service-traffic", "Name": "web", "Shares": [{"Tag": "blue", "Share": 1}]});
+    remote.operator().ok("PUT", "/v1/config", &rule)?;
     remote.operator().register("web", REMOTE_ADDRESS)?;
     wait("cache the other datacenter", || agent.resolves("web.service.dc2", &[REMOTE_ADDRESS]));
     enroll_and_expel(&server, "expelled-in-snapshot")?;

@@ -40,6 +40,7 @@ mod staleness;
 mod steering;
 mod stream_floods;
 mod tie_breaker;
+pub(crate) mod traffic_rules;
 mod undelivered_results;
 mod watch_floods;
 mod without_proc;

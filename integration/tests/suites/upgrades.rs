@@ -2,6 +2,7 @@
 
 mod key_replication;
 mod released_hosts;
+mod traffic_rules;
 
 use std::cell::Cell;
 

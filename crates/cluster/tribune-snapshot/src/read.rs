@@ -196,7 +196,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         | SnapshotRecord::Restrictions(_)
         | SnapshotRecord::Inviter(_)
         | SnapshotRecord::AclOrigin(_) => "Federation",
-        SnapshotRecord::ConfigEntry(_) => "ConfigEntry",
+        SnapshotRecord::ConfigEntry(_) | SnapshotRecord::SliceTraffic(..) => "ConfigEntry",
         SnapshotRecord::DepartedNode(..) => "DepartedNode",
     }
 }

@@ -1,6 +1,6 @@
 //! The three resources behind a name. Each is a pure function of its arguments.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use envoy_types::pb::envoy::config::cluster::v3 as cluster;
 use envoy_types::pb::envoy::config::core::v3 as base;
@@ -10,8 +10,9 @@ use envoy_types::pb::envoy::config::route::v3 as route;
 use envoy_types::pb::envoy::extensions::filters::network::http_connection_manager::v3 as connection;
 use envoy_types::pb::google::protobuf::Any;
 use prost::Message;
-use tribune_core::endpoints::{EndpointSet, ServiceEndpoint};
+use tribune_core::endpoints::{DatacenterEndpoints, EndpointSet, ServiceEndpoint};
 use tribune_core::instance_rank::InstanceRank;
+use tribune_core::traffic::{TrafficRole, traffic_fractions};
 
 pub(crate) const LISTENER: &str = "type.googleapis.com/envoy.config.listener.v3.Listener";
 pub(crate) const CLUSTER: &str = "type.googleapis.com/envoy.config.cluster.v3.Cluster";
@@ -24,6 +25,8 @@ const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v
 const ENDPOINTS_MAX: usize = 65_536;
 /// Maximum number of priorities that Envoy accepts.
 const PRIORITIES_MAX: u32 = 128;
+/// The sum of the weights that follow a traffic rule, before each is rounded up.
+const STEERED_WEIGHT_TOTAL: f64 = 1e6;
 
 /// Returns the listener of a gRPC channel, which routes every call to the cluster of the same name.
 pub(crate) fn listener(name: &str) -> Any {
@@ -77,8 +80,11 @@ pub(crate) fn cluster(name: &str) -> Any {
 pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> Any {
     let mut ranked: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (position, datacenter) in set.datacenters.iter().enumerate() {
+        let is_in_zone = |it: &ServiceEndpoint| datacenter.is_local && Some(it.zone.as_str()) == zone;
+        let distant_tags = tags_without(datacenter, is_in_zone);
         for it in &datacenter.endpoints {
-            let is_near = datacenter.is_local && Some(it.zone.as_str()) == zone;
+            // A tag of a traffic rule that is missing in the client's zone must still get its share from there.
+            let is_near = is_in_zone(it) || it.share.is_some_and(|share| distant_tags.contains(&share.group));
             let rank = InstanceRank { is_elsewhere: !is_near, ..it.rank };
             ranked.entry((datacenter.tier, rank, position)).or_default().push(it);
         }
@@ -100,24 +106,36 @@ pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> A
     pack(ASSIGNMENT, &assignment)
 }
 
-/// Groups endpoints by zone and weight, because gRPC honors only the weights of localities.
+/// Returns the tags with a share that have no endpoint in the client's zone, if another tag has one.
+fn tags_without(datacenter: &DatacenterEndpoints, is_in_zone: impl Fn(&ServiceEndpoint) -> bool) -> BTreeSet<usize> {
+    let tag_of = |it: &ServiceEndpoint| Some(it.share?.group);
+    let near: BTreeSet<_> = datacenter.endpoints.iter().filter(|it| is_in_zone(it)).filter_map(tag_of).collect();
+    if near.is_empty() {
+        return near;
+    }
+    datacenter.endpoints.iter().filter_map(tag_of).filter(|tag| !near.contains(tag)).collect()
+}
+
+/// Groups endpoints by zone, weight and tag, because gRPC honors only the weights of localities.
 fn localities(region: &str, priority: u32, endpoints: &[&ServiceEndpoint]) -> Vec<endpoint::LocalityLbEndpoints> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for it in endpoints {
-        groups.entry((it.zone.as_str(), u32::from(it.weight), it.rank)).or_default().push(to_lb_endpoint(it));
+    for (it, fraction) in endpoints.iter().zip(traffic_fractions(endpoints.iter().map(|it| it.share))) {
+        let tag = it.share.map(|share| share.group);
+        let weight = if tag.is_some() { (fraction * STEERED_WEIGHT_TOTAL).ceil() as u32 } else { it.weight.into() };
+        groups.entry((it.zone.as_str(), it.weight, it.rank, tag)).or_default().push((*it, weight));
     }
 
     let mut localities = Vec::new();
-    for ((zone, weight, rank), lb_endpoints) in groups {
+    for ((zone, weight, rank, tag), members) in groups {
         let mut locality = base::Locality::default();
         locality.region = region.to_owned();
         locality.zone = zone.to_owned();
-        locality.sub_zone = sub_zone(weight, rank);
+        locality.sub_zone = sub_zone(weight, rank, tag);
 
         let mut group = endpoint::LocalityLbEndpoints::default();
         group.locality = Some(locality);
-        group.load_balancing_weight.get_or_insert_default().value = weight * lb_endpoints.len() as u32;
-        group.lb_endpoints = lb_endpoints;
+        group.load_balancing_weight.get_or_insert_default().value = members.iter().map(|(_, weight)| *weight).sum();
+        group.lb_endpoints = members.into_iter().map(|(it, weight)| to_lb_endpoint(it, weight)).collect();
         group.priority = priority;
         localities.push(group);
     }
@@ -125,14 +143,22 @@ fn localities(region: &str, priority: u32, endpoints: &[&ServiceEndpoint]) -> Ve
 }
 
 /// Names a locality within its zone. gRPC recognizes a priority in an update by its localities, so no two may share one.
-fn sub_zone(weight: u32, rank: InstanceRank) -> String {
+/// The name does not depend on the size of a share, so a client keeps its connections while traffic is shifted.
+fn sub_zone(weight: u16, rank: InstanceRank, tag: Option<usize>) -> String {
+    let tag = tag.map(|tag| format!("-tag-{tag}")).unwrap_or_default();
     if rank == InstanceRank::NEUTRAL {
-        return weight.to_string();
+        return format!("{weight}{tag}");
     }
-    format!("{weight}-priority-{}{}", rank.priority, if rank.has_unknown_health { "-unknown" } else { "" })
+    let health = if rank.has_unknown_health { "-unknown" } else { "" };
+    let role = match rank.role {
+        TrafficRole::Active => "",
+        TrafficRole::Standby => "-standby",
+        TrafficRole::Unlisted => "-unlisted",
+    };
+    format!("{weight}-priority-{}{health}{role}{tag}", rank.priority)
 }
 
-fn to_lb_endpoint(it: &ServiceEndpoint) -> endpoint::LbEndpoint {
+fn to_lb_endpoint(it: &ServiceEndpoint, weight: u32) -> endpoint::LbEndpoint {
     let mut socket = base::SocketAddress::default();
     socket.address = it.address.ip().to_string();
     socket.port_specifier = Some(base::socket_address::PortSpecifier::PortValue(it.address.port().into()));
@@ -142,7 +168,7 @@ fn to_lb_endpoint(it: &ServiceEndpoint) -> endpoint::LbEndpoint {
 
     let mut weighted = endpoint::LbEndpoint::default();
     weighted.host_identifier = Some(endpoint::lb_endpoint::HostIdentifier::Endpoint(host));
-    weighted.load_balancing_weight.get_or_insert_default().value = it.weight.into();
+    weighted.load_balancing_weight.get_or_insert_default().value = weight;
     weighted
 }
 
@@ -156,7 +182,7 @@ fn pack(type_url: &str, message: &impl Message) -> Any {
 #[cfg(test)]
 mod tests {
     use tribune_core::DatacenterName;
-    use tribune_core::endpoints::DatacenterEndpoints;
+    use tribune_core::traffic::InstanceShare;
 
     use super::*;
 
@@ -171,6 +197,7 @@ mod tests {
                 zone: zone.into(),
                 weight,
                 rank: InstanceRank::NEUTRAL,
+                share: None,
             })),
             omitted_host: None,
         };
@@ -207,7 +234,7 @@ mod tests {
                 let endpoints = instances.iter().zip(1..).map(|(&(zone, priority, has_unknown_health), port)| {
                     let address = ([10, 0, 0, u8::from(name == "dc1")], port).into();
                     let rank = InstanceRank { priority, has_unknown_health, ..InstanceRank::NEUTRAL };
-                    ServiceEndpoint { address, zone: zone.into(), weight: 1, rank }
+                    ServiceEndpoint { address, zone: zone.into(), weight: 1, rank, share: None }
                 });
                 let datacenter = DatacenterName::new(name).unwrap();
                 DatacenterEndpoints {
@@ -230,6 +257,51 @@ mod tests {
         assert_eq!(order(1), failover);
         let union = "dc2/a/1-priority-0 dc1/a/1 dc1/b/1 dc2/a/1 dc1/a/1-priority-70 dc1/a/1-priority-0-unknown";
         assert_eq!(order(0), union);
+    }
+
+    #[test]
+    fn a_canary_keeps_its_share_for_clients_of_every_zone() {
+        let share = |group, share| Some(InstanceShare { group, share, weight: 1 });
+        let standby = InstanceRank { role: TrafficRole::Standby, ..InstanceRank::NEUTRAL };
+        let instances = [
+            ("a", InstanceRank::NEUTRAL, share(0, 3)),
+            ("a", InstanceRank::NEUTRAL, share(0, 3)),
+            ("b", InstanceRank::NEUTRAL, share(0, 3)),
+            ("b", InstanceRank::NEUTRAL, share(1, 1)),
+            ("a", standby, None),
+        ];
+        let endpoints = instances.into_iter().zip(1..).map(|((zone, rank, share), port)| ServiceEndpoint {
+            address: ([10, 0, 0, 1], port).into(),
+            zone: zone.into(),
+            weight: 1,
+            rank,
+            share,
+        });
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let endpoints = endpoints.collect();
+        let local = DatacenterEndpoints { datacenter, is_local: true, tier: 0, endpoints, omitted_host: None };
+        let set = EndpointSet { datacenters: vec![local], ..EndpointSet::default() };
+        let describe = |zone| {
+            let decoded = endpoint::ClusterLoadAssignment::decode(&*assignment("web", &set, zone).value).unwrap();
+            let line = |it: endpoint::LocalityLbEndpoints| {
+                let weight = it.load_balancing_weight.unwrap().value;
+                // Envoy uses the weights of the endpoints instead.
+                assert_eq!(
+                    it.lb_endpoints.iter().map(|it| it.load_balancing_weight.unwrap().value).sum::<u32>(),
+                    weight
+                );
+                let locality = it.locality.unwrap();
+                format!("{} {}/{} {weight}", it.priority, locality.zone, locality.sub_zone)
+            };
+            decoded.endpoints.into_iter().map(line).collect::<Vec<_>>().join(", ")
+        };
+        let standby = "a/1-priority-1-standby 1";
+        let anywhere = format!("0 a/1-tag-0 500000, 0 b/1-tag-0 250000, 0 b/1-tag-1 250000, 1 {standby}");
+        assert_eq!([describe(None), describe(Some("c"))], [anywhere.clone(), anywhere]);
+        let from_a = "0 a/1-tag-0 750000, 0 b/1-tag-1 250000, 1 b/1-tag-0 1000000";
+        assert_eq!(describe(Some("a")), format!("{from_a}, 2 {standby}"));
+        let from_b = "0 b/1-tag-0 750000, 0 b/1-tag-1 250000, 1 a/1-tag-0 1000000";
+        assert_eq!(describe(Some("b")), format!("{from_b}, 2 {standby}"));
     }
 
     #[test]

@@ -20,6 +20,8 @@ use crate::convert::{HEADER_BYTES, encode_without_owner};
 const POINTER_MARK: u16 = 0xc000;
 /// The bytes of a record's type, class, TTL and data length.
 const FIELDS_BYTES: usize = 10;
+/// The bytes of an SRV record between its owner and its weight: the fields and the priority.
+const SRV_WEIGHT_OFFSET: usize = FIELDS_BYTES + size_of::<u16>();
 /// The five numbers that end an SOA record. The first is its serial number.
 const SOA_NUMBERS_BYTES: usize = 5 * size_of::<u32>();
 
@@ -38,6 +40,8 @@ pub(crate) struct RecordEncoding<'a> {
     pub(crate) names: NameEncoding,
     /// The serial number of an SOA record.
     pub(crate) serial: u32,
+    /// The weights that replace those of the first records, which must be SRV records.
+    pub(crate) srv_weights: &'a [u16],
 }
 
 /// One record.
@@ -162,6 +166,9 @@ impl EncodedRecords {
             if end > bytes_max {
                 message.truncate(start);
                 return count;
+            }
+            if let Some(weight) = encoding.srv_weights.get(count) {
+                message[rest_start + SRV_WEIGHT_OFFSET..][..size_of::<u16>()].copy_from_slice(&weight.to_be_bytes());
             }
             match record.data {
                 EncodedData::Target { number, offset } => {
@@ -306,7 +313,7 @@ mod tests {
             query.add_query(Query::query(question.clone(), RecordType::ANY));
             let mut message = query.to_vec().unwrap();
             let names = if is_compressed { NameEncoding::Compressed } else { NameEncoding::Uncompressed };
-            let encoding = RecordEncoding { question: b"\x03wEb\x07service\x06consul\0", names, serial: SERIAL };
+            let encoding = RecordEncoding { question: b"\x03wEb\x07service\x06consul\0", names, serial: SERIAL, srv_weights: &[] };
 
             let records = EncodedRecords::new(&table.iter().collect::<Vec<_>>(), encoding.question).unwrap();
             let positions: Vec<usize> = picks.iter().map(|pick| pick.index(table.len())).collect();

@@ -18,6 +18,8 @@ pub(crate) struct PreparedAnswer {
     pub(crate) extended_error: Option<ExtendedDnsError>,
     pub(crate) is_client_specific: bool,
     pub(crate) has_unusable_registrations: bool,
+    /// Whether a traffic rule decides about its records.
+    pub(crate) is_steered: bool,
     /// The best rank in the answer, if it is about instances.
     pub(crate) best_rank: Option<InstanceRank>,
     /// The first of the instances that were omitted in favor of that rank.
@@ -46,6 +48,7 @@ impl PreparedAnswer {
             extended_error: draft.extended_error,
             is_client_specific: draft.is_client_specific,
             has_unusable_registrations: !draft.unusable.is_empty(),
+            is_steered: draft.is_steered(),
             best_rank: draft.best_rank(),
             outranked: draft.outranked.iter().take(OUTRANKED_LOGGED_MAX).cloned().collect(),
             layout,

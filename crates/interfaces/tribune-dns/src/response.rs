@@ -11,6 +11,7 @@ use hickory_server::server::Request;
 use tracing::debug;
 use tribune_core::dns::{ResponseCode, SelectedRecords};
 use tribune_core::instance_rank::{DEFAULT_PRIORITY, RankedInstance};
+use tribune_core::traffic::TrafficRole;
 
 use crate::convert::{HEADER_BYTES, to_hickory_code};
 use crate::encoded_records::RecordEncoding;
@@ -61,14 +62,18 @@ impl<'a> DnsResponse<'a> {
     /// Counts an answer that could not follow a preference, and logs the instances that a preference has omitted.
     fn report_ranks(&self) {
         let Some(best) = self.answer.best_rank else { return };
-        if best.priority > DEFAULT_PRIORITY {
+        if self.answer.is_steered {
+            debug!(role = ?best.role, "steering the DNS answer by the traffic rule of its service");
+            metrics::counter!("tribune.dns.steered_answers").increment(1);
+        }
+        if best.priority > DEFAULT_PRIORITY || best.role != TrafficRole::Active {
             metrics::counter!("tribune.dns.standby_answers").increment(1);
         }
         if best.is_elsewhere && self.context.config.zone.preference.is_some() {
             debug!("not preferring this agent's zone: too few of the best instances for this name and type are in it");
             metrics::counter!("tribune.dns.other_zone_answers").increment(1);
         }
-        for RankedInstance { rank, node, id } in &self.answer.outranked {
+        for RankedInstance { rank, node, id, .. } in &self.answer.outranked {
             debug!(%node, instance = %id, reason = rank.reason_behind(best), "leaving an instance out of the DNS answer");
         }
     }
@@ -79,7 +84,8 @@ impl<'a> DnsResponse<'a> {
         self.header(selected).emit(&mut BinEncoder::new(&mut message))?;
         message.extend_from_slice(self.request.queries.as_bytes());
         let is_uncompressed = self.context.config.zone.disable_compression;
-        self.answer.records.write(&selected.positions, self.encoding(is_uncompressed), &mut message, usize::MAX);
+        let encoding = RecordEncoding { srv_weights: &selected.srv_weights, ..self.encoding(is_uncompressed) };
+        self.answer.records.write(&selected.positions, encoding, &mut message, usize::MAX);
         if let Some(edns) = &self.edns {
             let end = message.len() as u32;
             edns.emit(&mut BinEncoder::with_offset(&mut message, end))?;
@@ -104,7 +110,7 @@ impl<'a> DnsResponse<'a> {
 
     fn encoding(&self, is_uncompressed: bool) -> RecordEncoding<'_> {
         let names = if is_uncompressed { NameEncoding::Uncompressed } else { NameEncoding::Compressed };
-        RecordEncoding { question: wire_name(self.request), names, serial: self.context.now }
+        RecordEncoding { question: wire_name(self.request), names, serial: self.context.now, srv_weights: &[] }
     }
 
     /// Returns how many of the records, from the first, fit into a message of `bytes_max` without its OPT record.

@@ -1,5 +1,5 @@
-//! Bodies of `/v1/config` and `/v1/exported-services`. Only the kinds `sameness-group` and `exported-services` can be
-//! stored; [`crate::mesh::CONFIG_KINDS`] lists Consul's other kinds.
+//! Bodies of `/v1/config` and `/v1/exported-services`. Only the [`STORED_KINDS`] can be stored;
+//! [`crate::mesh::CONFIG_KINDS`] lists Consul's kinds.
 
 mod decode;
 mod document;
@@ -18,7 +18,8 @@ use crate::error::ApiError;
 use crate::mesh::CONFIG_KINDS;
 
 /// The kinds that can be stored.
-pub const STORED_KINDS: [ConfigKind; 2] = [ConfigKind::SamenessGroup, ConfigKind::ExportedServices];
+pub const STORED_KINDS: [ConfigKind; 3] =
+    [ConfigKind::SamenessGroup, ConfigKind::ExportedServices, ConfigKind::ServiceTraffic];
 
 /// JSON representation of a stored configuration entry. `PUT /v1/config` accepts it unchanged.
 #[derive(Debug, Serialize)]
@@ -46,6 +47,16 @@ enum ConfigContentJson<'a> {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         services: Vec<ServiceExportJson<'a>>,
     },
+    ServiceTraffic {
+        shares: Vec<TagShareJson<'a>>,
+    },
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TagShareJson<'a> {
+    tag: &'a str,
+    share: u16,
 }
 
 #[derive(Debug, Serialize)]
@@ -104,6 +115,9 @@ impl<'a> From<&'a Versioned<ConfigEntry>> for ConfigEntryJson<'a> {
             ConfigContent::ExportedServices(exports) => {
                 ConfigContentJson::ExportedServices { services: exports.0.iter().map(Into::into).collect() }
             }
+            ConfigContent::ServiceTraffic(rule) => ConfigContentJson::ServiceTraffic {
+                shares: rule.shares.iter().map(|it| TagShareJson { tag: &it.tag, share: it.share }).collect(),
+            },
         };
 
         Self {
@@ -126,16 +140,17 @@ impl<'a> From<&'a ServiceExport> for ServiceExportJson<'a> {
 
 /// Parses the kind of a read. Returns `None` for a Consul kind that cannot be stored, and 400 for any other name.
 pub fn parse_kind(name: &str) -> Result<Option<ConfigKind>, ApiError> {
-    if !CONFIG_KINDS.contains(&name) {
+    let stored = STORED_KINDS.into_iter().find(|kind| kind.as_str() == name);
+    if stored.is_none() && !CONFIG_KINDS.contains(&name) {
         return Err(ApiError::bad_request(format!("invalid config entry kind: {name:.64}")));
     }
-    Ok(STORED_KINDS.into_iter().find(|kind| kind.as_str() == name))
+    Ok(stored)
 }
 
 /// Parses the kind of a write. Returns 501 for a Consul kind that cannot be stored.
 pub fn parse_stored_kind(name: &str) -> Result<ConfigKind, ApiError> {
     parse_kind(name)?.ok_or_else(|| {
-        let supported = STORED_KINDS.map(|kind| kind.as_str()).join(" and ");
+        let supported = STORED_KINDS.map(|kind| kind.as_str()).join(", ");
         let text = format!("configuration entries of kind {name}: not supported by this version of Tribune");
         ApiError::new(501, format!("{text}, which stores only {supported}"))
     })

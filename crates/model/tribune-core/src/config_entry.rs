@@ -1,4 +1,4 @@
-//! Configuration entries of the two kinds that federation uses. An entry applies to the datacenter it is written in.
+//! Configuration entries for federation and traffic rules. An entry applies to the datacenter it is written in.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -7,14 +7,17 @@ use crate::federation::matches_pattern;
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::SmallMap;
 use crate::state::State;
+use crate::traffic::TrafficRule;
 
 /// The member of a sameness group that stands for all other datacenters, and the service name that exports all
 /// services.
 pub const WILDCARD: &str = "*";
 /// The service whose instances are the servers. It never fails over, and a wildcard does not export it.
 pub const SERVER_SERVICE: &str = "consul";
-/// Maximum number of entries in a datacenter.
+/// Maximum number of entries in a datacenter, without traffic rules.
 pub const CONFIG_ENTRIES_MAX: usize = 1024;
+/// Maximum number of traffic rules in a datacenter: one for each service of the largest catalogs.
+pub const TRAFFIC_RULES_MAX: usize = 65_536;
 
 /// A configuration entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +37,8 @@ pub enum ConfigContent {
     SamenessGroup(SamenessGroup),
     /// `exported-services`.
     ExportedServices(ExportedServices),
+    /// `service-traffic`. The name of the entry is that of the service.
+    ServiceTraffic(TrafficRule),
 }
 
 /// The kind of a configuration entry.
@@ -43,6 +48,8 @@ pub enum ConfigKind {
     SamenessGroup,
     /// `exported-services`.
     ExportedServices,
+    /// `service-traffic`.
+    ServiceTraffic,
 }
 
 /// Datacenters in which services with the same name are interchangeable, in failover order.
@@ -102,6 +109,19 @@ pub enum ConfigRefusal {
     /// The datacenter has [`CONFIG_ENTRIES_MAX`] entries.
     #[error("a datacenter can have at most {CONFIG_ENTRIES_MAX} configuration entries")]
     TooMany,
+    /// The datacenter has [`TRAFFIC_RULES_MAX`] traffic rules.
+    #[error("a datacenter can have at most {TRAFFIC_RULES_MAX} traffic rules; delete those of retired services")]
+    TooManyRules,
+}
+
+impl ConfigChange {
+    /// Returns the kind of the entry that it changes.
+    pub fn kind(&self) -> ConfigKind {
+        match self {
+            Self::Put { entry, .. } => entry.kind(),
+            Self::Delete { kind, .. } => *kind,
+        }
+    }
 }
 
 impl ConfigKind {
@@ -110,6 +130,7 @@ impl ConfigKind {
         match self {
             Self::SamenessGroup => "sameness-group",
             Self::ExportedServices => "exported-services",
+            Self::ServiceTraffic => "service-traffic",
         }
     }
 }
@@ -126,6 +147,9 @@ impl ConfigEntry {
             ConfigContent::ExportedServices(exports) => {
                 exports.0.iter().map(|export| format!("{}: {}", export.service, export.consumers.join(", "))).collect()
             }
+            ConfigContent::ServiceTraffic(rule) => {
+                rule.shares.iter().map(|it| format!("{}: {}", it.tag, it.share)).collect()
+            }
         };
         lines.iter().map(|line| line.replace(char::is_control, " ") + "\n").collect()
     }
@@ -135,6 +159,7 @@ impl ConfigEntry {
         match self.content {
             ConfigContent::SamenessGroup(_) => ConfigKind::SamenessGroup,
             ConfigContent::ExportedServices(_) => ConfigKind::ExportedServices,
+            ConfigContent::ServiceTraffic(_) => ConfigKind::ServiceTraffic,
         }
     }
 
@@ -142,7 +167,15 @@ impl ConfigEntry {
     pub fn as_sameness_group(&self) -> Option<&SamenessGroup> {
         match &self.content {
             ConfigContent::SamenessGroup(group) => Some(group),
-            ConfigContent::ExportedServices(_) => None,
+            ConfigContent::ExportedServices(_) | ConfigContent::ServiceTraffic(_) => None,
+        }
+    }
+
+    /// Returns the settings if the entry is a traffic rule.
+    pub fn as_traffic_rule(&self) -> Option<&TrafficRule> {
+        match &self.content {
+            ConfigContent::ServiceTraffic(rule) => Some(rule),
+            ConfigContent::SamenessGroup(_) | ConfigContent::ExportedServices(_) => None,
         }
     }
 }

@@ -18,6 +18,7 @@ mod ranking;
 mod record;
 mod remote_draft;
 mod selection;
+mod steering;
 mod subject;
 mod weights;
 mod zone;

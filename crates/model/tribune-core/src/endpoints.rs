@@ -18,6 +18,7 @@ use crate::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
 use crate::state::InstanceView;
+use crate::traffic::InstanceShare;
 use crate::wan_address::WanAddressUse;
 use crate::weight_scale::WeightScale;
 
@@ -87,10 +88,12 @@ pub struct ServiceEndpoint {
     pub address: SocketAddr,
     /// Its zone, or empty.
     pub zone: SmolStr,
-    /// Its share of the requests, at least 1.
+    /// Its registered weight, at least 1.
     pub weight: u16,
     /// Its rank for a client without a zone.
     pub rank: InstanceRank,
+    /// Set if a traffic rule sends it traffic. It then replaces the weight.
+    pub share: Option<InstanceShare>,
 }
 
 impl EndpointSubject {
@@ -150,12 +153,13 @@ impl EndpointRequest {
         let select = |(position, found)| Some(self.select(found, criteria?, position, false));
         let mut datacenters: Vec<_> = parts.iter().enumerate().filter_map(select).collect();
 
-        // The ranks within a tier are compared, so a priority in one of its datacenters makes health count in all.
-        let has_priority =
-            |it: &DatacenterEndpoints| it.endpoints.iter().any(|it| it.rank.priority != DEFAULT_PRIORITY);
-        let ranked_tiers: Vec<_> = datacenters.iter().filter(|it| has_priority(it)).map(|it| it.tier).collect();
+        // The ranks within a tier are compared, so a priority or rule in one of its datacenters makes health count in all.
+        let is_ranked = |it: &DatacenterEndpoints| {
+            it.endpoints.iter().any(|it| it.rank.priority != DEFAULT_PRIORITY || it.share.is_some())
+        };
+        let ranked_tiers: Vec<_> = datacenters.iter().filter(|it| is_ranked(it)).map(|it| it.tier).collect();
         for (position, selected) in datacenters.iter_mut().enumerate() {
-            if ranked_tiers.contains(&selected.tier) && !has_priority(selected) {
+            if ranked_tiers.contains(&selected.tier) && !is_ranked(selected) {
                 *selected = self.select(&parts[position], criteria?, position, true);
             }
         }
@@ -221,18 +225,21 @@ impl EndpointRequest {
                 zone: zone.into(),
                 weight,
                 rank: InstanceRank::NEUTRAL,
+                share: None,
             });
             candidates.push(RankCandidate { instance, weight, is_usable: true });
         }
 
-        if !always_ranks && !has_preference(&candidates, None) {
+        let rule = criteria.traffic_rule(&found.state);
+        if !always_ranks && rule.is_none() && !has_preference(&candidates, None) {
             return selected;
         }
 
         // Clients of all zones share the result, so each adds its own zone later.
-        let ranks = rank_instances(&candidates, None, &criteria.ignore_check_ids);
-        for (endpoint, rank) in selected.endpoints.iter_mut().zip(ranks) {
-            endpoint.rank = rank;
+        let standings = rank_instances(&candidates, None, &criteria.ignore_check_ids, rule);
+        for (endpoint, standing) in selected.endpoints.iter_mut().zip(standings) {
+            endpoint.rank = standing.rank;
+            endpoint.share = standing.share;
         }
         selected
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::command::Command;
+use crate::config_entry::ConfigKind;
 
 /// The set of features that a server supports. Each level includes all lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,8 +28,11 @@ impl FeatureLevel {
     /// Purging values from the history.
     pub const HISTORY_PURGE: Self = Self(4);
 
+    /// Configuration entries of the kind `service-traffic`.
+    pub const TRAFFIC_RULES: Self = Self(5);
+
     /// The level of this build.
-    pub const CURRENT: Self = Self::HISTORY_PURGE;
+    pub const CURRENT: Self = Self::TRAFFIC_RULES;
 
     /// A level for tests, in place of that of a later version. This build neither advertises nor decodes it.
     #[doc(hidden)]
@@ -93,6 +97,7 @@ impl Command {
     /// Returns the level that a server needs to decode this command and apply it consistently.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
+            Self::Config(change) if change.kind() == ConfigKind::ServiceTraffic => FeatureLevel::TRAFFIC_RULES,
             Self::Register(_)
             | Self::Deregister(_)
             | Self::Degrade(_)
@@ -168,6 +173,6 @@ mod tests {
     #[test]
     fn newer_level_is_rejected_with_a_reason() {
         let error = FeatureLevel::try_from(FeatureLevel::UNRELEASED.0).unwrap_err().to_string();
-        assert_eq!(error, "feature level 5 is in use, but this version supports only up to level 4");
+        assert_eq!(error, "feature level 6 is in use, but this version supports only up to level 5");
     }
 }

@@ -22,6 +22,7 @@ mod secret;
 
 pub mod instance_rank;
 mod model;
+pub mod traffic;
 mod wan_address;
 pub mod weight_scale;
 

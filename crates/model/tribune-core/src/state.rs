@@ -43,6 +43,7 @@ mod slice_replica;
 mod snapshot;
 mod tables;
 mod topic;
+mod traffic_rules;
 mod txn;
 mod view;
 

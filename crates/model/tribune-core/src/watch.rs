@@ -206,6 +206,7 @@ fn visible_topic<'a>(topic: &'a Topic, view: View<'_>) -> &'a Topic {
         | Topic::Sessions
         | Topic::Leases
         | Topic::Federation
+        | Topic::Traffic
         | Topic::Config => topic,
     }
 }

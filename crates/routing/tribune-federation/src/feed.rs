@@ -87,6 +87,8 @@ pub(crate) struct FeedRequest {
     pub(crate) wait_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) push: Option<PushTerms>,
+    /// Whether the caller keeps the traffic rules in slices. Version 0.1 skips them.
+    pub(crate) has_rules: bool,
 }
 
 /// A position in a datacenter's changes.
@@ -105,6 +107,9 @@ pub(crate) struct FeedCursor {
 struct FeedAudience {
     is_restricted: bool,
     has_acls: bool,
+    /// Version 0.1 drops this from its cursor, so a copy that it has made is fetched again, with the traffic rules.
+    #[serde(default)]
+    has_rules: bool,
 }
 
 /// A sequence of states. Indexes are comparable only within one.
@@ -311,7 +316,11 @@ impl FeedSource {
             }
         };
 
-        let audience = FeedAudience { is_restricted: caller.is_restricted(), has_acls: default_policy.is_some() };
+        let audience = FeedAudience {
+            is_restricted: caller.is_restricted(),
+            has_acls: default_policy.is_some(),
+            has_rules: request.has_rules,
+        };
         let mut cursor = FeedCursor { lineage, audience, exports: None, index: state.index() };
         let mut consumer = None;
         if audience.is_restricted {

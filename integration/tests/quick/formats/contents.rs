@@ -9,7 +9,7 @@ use tribune_integration::agent::{Agent, READ_ALL};
 pub(super) const REMOTE_ADDRESS: &str = "10.2.0.1";
 
 /// Reads of the replicated state. They leave out the server's own node, whose address differs in each test.
-pub(super) const STATE_READS: [&str; 14] = [
+pub(super) const STATE_READS: [&str; 15] = [
     "/v1/health/service/db",
     "/v1/kv/stored/?recurse",
     "/v1/session/list",
@@ -21,6 +21,7 @@ pub(super) const STATE_READS: [&str; 14] = [
     "/v1/acl/binding-rules",
     "/v1/config/sameness-group",
     "/v1/config/exported-services",
+    "/v1/config/service-traffic",
     "/v1/operator/autopilot/configuration",
     "/v1/health/service/external",
     "/v1/tribune/kv-replication",
@@ -46,6 +47,8 @@ pub(super) fn write(agent: &Agent, name: &str) -> Result<()> {
     let exports = json!([{"Name": name, "Consumers": peers}]);
     agent.ok("PUT", "/v1/config", &json!({"Kind": "sameness-group", "Name": name, "Members": peers}))?;
     agent.ok("PUT", "/v1/config", &json!({"Kind": "exported-services", "Name": "default", "Services": exports}))?;
+    let shares = json!([{"Tag": "blue", "Share": 90}, {"Tag": "green", "Share": 0}]);
+    agent.ok("PUT", "/v1/config", &json!({"Kind": "service-traffic", "Name": name, "Shares": shares}))?;
     agent.create_query(name, &json!({"Datacenters": ["dc2"]}))?;
     agent.run(&format!("operator autopilot set-config -max-trailing-logs={}", 1000 + name.len())).map(drop)
 }

@@ -45,12 +45,12 @@ const EXEMPT_FILES: [&str; 3] = [
 #[test]
 fn every_kind_of_record_is_in_a_release() {
     let mut snapshots = Vec::from_iter(releases().iter().map(|it| fs::read(it.join(SNAPSHOT_FILE)).unwrap()));
-    let mut raft_snapshots = Vec::new();
+    let mut other_files = Vec::new();
     for (name, content) in archived_files() {
         if name == Path::new(STATE_FILE) {
             snapshots.push(content);
-        } else if name.extension().is_some_and(|extension| extension == "snapshot") {
-            raft_snapshots.push(content);
+        } else if name.extension().is_some_and(|extension| extension == "snapshot" || extension == "cache") {
+            other_files.push(content);
         }
     }
     let mut present = BTreeSet::new();
@@ -62,11 +62,12 @@ fn every_kind_of_record_is_in_a_release() {
 
     let mut missing = Vec::new();
     for (name, variant) in record_kinds() {
-        // Saved snapshots omit secrets. In those of Raft, such a record is a MessagePack map with its kind as the key.
+        // Saved snapshots omit secrets and the records of slices. In those of Raft and in the copy of another
+        // datacenter, such a record is a MessagePack map with its kind as the key.
         let encoded = [&[0x81], rmp_serde::to_vec(&variant).unwrap().as_slice()].concat();
-        let is_in_raft = || raft_snapshots.iter().any(|file| file.windows(encoded.len()).any(|bytes| bytes == encoded));
+        let is_elsewhere = || other_files.iter().any(|file| file.windows(encoded.len()).any(|bytes| bytes == encoded));
         let kind = format!("{name}::{variant}");
-        if !present.contains(&kind) && !is_in_raft() {
+        if !present.contains(&kind) && !is_elsewhere() {
             missing.push(kind);
         }
     }

@@ -242,6 +242,10 @@ impl StateWriter {
                 self.put(record_type::TOMBSTONE, &record! {"Key": key.as_str(), "ModifyIndex": deleted.0});
             }
             SnapshotRecord::Acl(object) => self.write_acl_object(object, acl, foreign),
+            SnapshotRecord::ConfigEntry(entry) if entry.value.as_traffic_rule().is_some() => {
+                let reason = "Consul has none, and answers with all healthy instances, also standbys";
+                self.report.note("Traffic rules", Skipped, reason, &entry.value.name);
+            }
             SnapshotRecord::ConfigEntry(entry) => {
                 self.report.note("Configuration entries", Skipped, "Consul reads them differently", &entry.value.name);
             }

@@ -129,7 +129,7 @@ impl DnsResolver {
             let mut draft =
                 self.draft_in_zone(deferred, &question).await.filter(|it| it.code != ResponseCode::ServFail)?;
             followed.marks.extend(draft.extended_error);
-            draft.choose_set(0);
+            draft.choose_for_alias(rand::random());
             let zone = &deferred.config.zone;
             next = resolvable_names(&draft, zone, false).pop();
             followed.outside = draft.unresolved_alias_target().filter(|name| !zone.contains(name));

@@ -60,9 +60,13 @@ impl WakeCondition {
     fn of(topic: &Topic) -> Self {
         match topic {
             // Several routes share each of these.
-            Topic::Catalog | Topic::Acl | Topic::Config | Topic::Queries | Topic::Coordinates | Topic::Autopilot => {
-                Self::BodyChange
-            }
+            Topic::Catalog
+            | Topic::Acl
+            | Topic::Config
+            | Topic::Traffic
+            | Topic::Queries
+            | Topic::Coordinates
+            | Topic::Autopilot => Self::BodyChange,
             _ => Self::SubjectChange,
         }
     }

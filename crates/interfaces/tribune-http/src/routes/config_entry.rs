@@ -10,7 +10,7 @@ use tribune_api::config_entry::{
 };
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::config_entry::{ConfigChange, ConfigKind, ConfigRefusal};
+use tribune_core::config_entry::{ConfigChange, ConfigEntry, ConfigKind, ConfigRefusal};
 use tribune_core::state::View;
 use tribune_core::{Command, CommandOutcome, CommandRefusal, FoldedName, Index, Topic};
 
@@ -31,7 +31,9 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn put_entry(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    let entry = ConfigEntryDocument::from_body(&body)?.into_entry()?;
+    let document = ConfigEntryDocument::from_body(&body)?;
+    require_operator_for(&context, document.kind()?)?;
+    let entry = document.into_entry()?;
     let is_done = apply_change(&context, ConfigChange::Put { entry, expected: parse_cas(&query)? }).await?;
     Ok(json::to_vec(&is_done, query.layout)?.into())
 }
@@ -39,6 +41,7 @@ async fn put_entry(context: Authorized<ServerContext>, query: Query, body: Bytes
 /// Responds with `{}`, or with a boolean for `?cas`, as Consul does.
 async fn delete_entry(context: Authorized<ServerContext>, path: PathTail, query: Query) -> Result<JsonBody, Error> {
     let (kind, name) = split_kind_and_name(&path);
+    require_operator_for(&context, kind)?;
     if name.is_empty() {
         return Err(ApiError::not_found("Must provide both a kind and name to delete").into());
     }
@@ -47,6 +50,15 @@ async fn delete_entry(context: Authorized<ServerContext>, path: PathTail, query:
     let is_done = apply_change(&context, change).await?;
     let body = if expected.is_some() { json!(is_done) } else { json!({}) };
     Ok(json::to_vec(&body, query.layout)?.into())
+}
+
+/// Denies a write before it is validated, except for a traffic rule, whose permission depends on its name. A misspelled
+/// kind is reported as such.
+fn require_operator_for(context: &Authorized<ServerContext>, kind: &str) -> Result<(), Error> {
+    if parse_kind(kind)? != Some(ConfigKind::ServiceTraffic) {
+        context.authority.require(Resource::Operator, "", Access::Write)?;
+    }
+    Ok(())
 }
 
 /// Applies a change. Returns `false` if its compare-and-set index does not match.
@@ -72,31 +84,28 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
     if read.requested.filter.is_some() {
         return Err(ApiError::bad_request("configuration entries cannot be filtered: omit ?filter").into());
     }
-    let query = CacheableQuery::new("/v1/config/", kind.as_str(), Topic::Config);
+    let query = query_of(kind);
     let list = move |view: View<'_>, layout| {
-        let may_read = || required_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
-        let mut entries = Vec::new();
-        for entry in view.state().config_entries(kind) {
-            // `shows` notes an omission, and a kind without entries omits nothing.
-            if view.shows(may_read()) {
-                entries.push(ConfigEntryJson::from(entry));
-            }
-        }
+        let visible = view.state().config_entries(kind).filter(|entry| is_visible(view, &entry.value));
+        let entries: Vec<_> = visible.map(ConfigEntryJson::from).collect();
         json::list_to_vec(entries, layout)
     };
     read.respond_without_consistency(query, list).await
 }
 
 async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Result<Response, Error> {
-    let mut query = CacheableQuery::new("/v1/config/", kind.as_str(), Topic::Config);
+    let mut query = query_of(kind);
     let folded = FoldedName::new(name);
     query.add_parameter("name", folded.as_str());
-    if let Some(resource) = required_resource(kind) {
-        query = query.needing(resource, "", Access::Read);
-    }
+    let query = match kind {
+        ConfigKind::SamenessGroup => query,
+        ConfigKind::ExportedServices => query.needing(Resource::Mesh, "", Access::Read),
+        ConfigKind::ServiceTraffic => query.needing(Resource::Service, name, Access::Read),
+    };
 
     let render = move |view: View<'_>, layout| {
-        json::found_to_vec(view.state().config_entry(kind, folded.as_str()).map(ConfigEntryJson::from), layout)
+        let entry = view.state().config_entry(kind, folded.as_str()).filter(|entry| is_visible(view, &entry.value));
+        json::found_to_vec(entry.map(ConfigEntryJson::from), layout)
     };
     read.respond_or_missing(query, render, not_found(kind.as_str(), name)).await
 }
@@ -110,12 +119,17 @@ async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {
     read.respond_without_consistency(query, list).await
 }
 
-/// Returns the resource that a caller must be able to read to see entries of a kind. As in Consul, anyone may read
+fn query_of(kind: ConfigKind) -> CacheableQuery {
+    CacheableQuery::new("/v1/config/", kind.as_str(), kind.topic())
+}
+
+/// Returns whether the caller may read an entry, and otherwise notes the omission. As in Consul, anyone may read
 /// sameness groups.
-fn required_resource(kind: ConfigKind) -> Option<Resource> {
-    match kind {
-        ConfigKind::SamenessGroup => None,
-        ConfigKind::ExportedServices => Some(Resource::Mesh),
+fn is_visible(view: View<'_>, entry: &ConfigEntry) -> bool {
+    match entry.kind() {
+        ConfigKind::SamenessGroup => true,
+        ConfigKind::ExportedServices => view.shows(view.authority().allows(Resource::Mesh, "", Access::Read)),
+        ConfigKind::ServiceTraffic => view.traffic_entry(&entry.name).is_some(),
     }
 }
 

@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 use tribune_core::config_entry::{
     ConfigContent, ConfigEntry, ConfigKind, ExportedServices, SamenessGroup, ServiceExport, WILDCARD,
 };
+use tribune_core::traffic::{TRAFFIC_TAGS_MAX, TagShare, TrafficRule};
 use tribune_core::{FoldedName, ServiceName, SmallMap};
 
 use crate::convert::{META_PAIRS_MAX, to_pairs, validate_meta};
@@ -23,6 +24,8 @@ const MEMBERS_MAX: usize = 128;
 const EXPORTS_MAX: usize = 1024;
 /// Maximum number of consumers of one export. Patterns cover larger federations.
 const CONSUMERS_MAX: usize = 128;
+/// Maximum length of a tag in a traffic rule in bytes: that of a DNS name.
+const TRAFFIC_TAG_BYTES_MAX: usize = 255;
 
 /// The only partition, and the required name of the `exported-services` entry.
 const DEFAULT: &str = "default";
@@ -37,6 +40,7 @@ pub(super) fn decode_entry(kind: ConfigKind, value: Value) -> Result<ConfigEntry
     let content = match kind {
         ConfigKind::SamenessGroup => ConfigContent::SamenessGroup(decode_group(object)?),
         ConfigKind::ExportedServices => ConfigContent::ExportedServices(decode_exports(object)?),
+        ConfigKind::ServiceTraffic => ConfigContent::ServiceTraffic(decode_traffic(object)?),
     };
     validate_name(kind, &name)?;
     Ok(ConfigEntry { name: name.into(), meta, content })
@@ -50,6 +54,13 @@ fn validate_name(kind: ConfigKind, name: &str) -> Result<(), DecodeError> {
         ConfigKind::ExportedServices if name != DEFAULT => {
             Err(invalid(format!("exported-services Name must be {DEFAULT:?}")))
         }
+        ConfigKind::ServiceTraffic if name.contains(WILDCARD) => {
+            Err(invalid(format!("Name of a traffic rule must be one service, not the pattern {name:?}")))
+        }
+        ConfigKind::ServiceTraffic => match ServiceName::new(name) {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(invalid(format!("Name of a traffic rule must be that of a service: {reason}"))),
+        },
         _ => Ok(()),
     }
 }
@@ -149,6 +160,34 @@ fn decode_consumer(value: Value) -> Result<SmolStr, DecodeError> {
     Ok(peer.to_ascii_lowercase().into())
 }
 
+fn decode_traffic(mut object: ObjectDecoder) -> Result<TrafficRule, DecodeError> {
+    let shares = object.take_blocks(&["Shares"], true, decode_share)?;
+    object.finish(())?;
+    check_count("Shares", shares.len(), TRAFFIC_TAGS_MAX)?;
+    refuse_duplicates("Shares", shares.iter().map(|it| &it.tag))?;
+    if shares.iter().all(|it| it.share == 0) {
+        return Err(invalid("Shares must give at least one tag a share above 0; to stop steering, delete the rule"));
+    }
+    Ok(TrafficRule { shares })
+}
+
+fn decode_share(value: Value) -> Result<TagShare, DecodeError> {
+    let mut object = ObjectDecoder::new(value)?;
+    let tag = object.take_text(&["Tag"])?;
+    let share = object.take_integer(&["Share"], 0..=i64::from(u16::MAX))?;
+    object.finish(())?;
+    if !(1..=TRAFFIC_TAG_BYTES_MAX).contains(&tag.len()) || tag.contains(char::is_control) {
+        return Err(invalid(format!(
+            "Shares: each item needs a Tag of 1 to {TRAFFIC_TAG_BYTES_MAX} bytes without control characters"
+        )));
+    }
+    // A forgotten share must not take a tag out of service.
+    match share.and_then(|share| u16::try_from(share).ok()) {
+        Some(share) => Ok(TagShare { tag: tag.into(), share }),
+        None => Err(invalid(format!("Shares: {tag:?} needs a Share, or Share = 0 to be a standby"))),
+    }
+}
+
 /// Returns whether `text` has 1 to `bytes_max` letters, digits, underscores and hyphens.
 fn is_label(text: &str, bytes_max: usize) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
@@ -180,6 +219,7 @@ mod tests {
 
     const GROUP: &str = r#"Kind = "sameness-group" Name = "europe""#;
     const EXPORTS: &str = r#"Kind = "exported-services" Name = "default""#;
+    const TRAFFIC: &str = r#"Kind = "service-traffic" Name = "web""#;
 
     fn decode(header: &str, rest: &str) -> Result<ConfigEntry, ApiError> {
         let node = hcl::parse(&format!("{header} {rest}"), "test", ConfigFormat::Hcl).unwrap();
@@ -225,9 +265,33 @@ mod tests {
     }
 
     #[test]
+    fn all_spellings_of_a_traffic_rule_are_equal() {
+        let spellings = [
+            r#"Shares = [{ Tag = "green", Share = 0 }, { Tag = "Blue", Share = 90 }]"#,
+            r#"shares { tag = "green" share = 0 } shares { tag = "Blue" share = 90 }"#,
+        ];
+        let expected = r#"{"Kind":"service-traffic","Name":"web","Shares":[{"Tag":"green","Share":0},
+            {"Tag":"Blue","Share":90}],"CreateIndex":3,"ModifyIndex":5}"#;
+        check(TRAFFIC, &spellings, expected);
+    }
+
+    #[test]
     fn invalid_entries_are_rejected_with_the_reason() {
         let too_many = r#"Members { Peer = "a" }"#.repeat(MEMBERS_MAX + 1);
+        let too_many_tags = r#"Shares { Tag = "a" Share = 1 }"#.repeat(TRAFFIC_TAGS_MAX + 1);
         for (header, rest, expected) in [
+            (TRAFFIC, "", "at least one tag a share above 0"),
+            (TRAFFIC, r#"Shares { Tag = "a" Share = 0 }"#, "at least one tag a share above 0"),
+            (TRAFFIC, r#"Shares { Tag = "a" }"#, "needs a Share"),
+            (TRAFFIC, "Shares { Share = 1 }", "needs a Tag"),
+            (TRAFFIC, r#"Shares { Tag = "a" Share = -1 }"#, "65535"),
+            (TRAFFIC, r#"Shares { Tag = "a" Share = 65536 }"#, "65535"),
+            (TRAFFIC, r#"Shares { Tag = "a" Share = 0.5 }"#, "int"),
+            (TRAFFIC, r#"Shares { Tag = "a" Weight = 1 }"#, "unknown field \"Weight\""),
+            (TRAFFIC, r#"Shares = [{ Tag = "a", Share = 1 }, { Tag = "A", Share = 1 }]"#, "more than once"),
+            (TRAFFIC, too_many_tags.as_str(), "the limit is 32"),
+            (TRAFFIC, r#"Name = "" Shares { Tag = "a" Share = 1 }"#, "must be that of a service"),
+            (TRAFFIC, r#"Name = "web*" Shares { Tag = "a" Share = 1 }"#, "not the pattern"),
             ("", r#"Name = "a""#, "does not contain a kind/Kind key"),
             ("", r#"Kind = "group""#, "invalid config entry kind: group"),
             (GROUP, r#"Name = "a.b" IncludeLocal = true"#, "Name of a sameness group must be"),

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use smol_str::SmolStr;
 
 use self::address::{RegisteredAddress, parse_ip};
+use self::instances::RankingTerms;
 use super::answer_draft::{AnswerDraft, DraftDependencies, MessageSection, RecordBundle};
 use super::domain_name::DomainName;
 use super::node_metadata::{txt_records, unrequested_txt_records};
@@ -112,6 +113,8 @@ impl<'a> DnsLookup<'a> {
 
     fn answer_service(self, name: &str, tag: Option<&SmolStr>, connect: bool, port: Option<&str>) -> AnswerDraft {
         let depends = DraftDependencies::on_topics(self.view.state(), [Topic::Service(FoldedName::new(name))]);
+        // A name with a tag has chosen its instances itself.
+        let rule = if tag.is_none() { self.view.state().traffic_rule(name) } else { None };
         let tag = tag.map(|tag| tag.to_lowercase());
         let healthy: Vec<InstanceView<'a>> = self
             .healthy_instances(name)
@@ -124,7 +127,13 @@ impl<'a> DnsLookup<'a> {
                 tag.is_some_and(|tag| self.healthy_instances(name).any(|it| has_tag_below(&it, &tag)));
             return if has_names_below { self.empty_non_terminal(depends) } else { self.not_found(depends) };
         }
-        self.answer_instances(&healthy, &[], port, self.zone.service_ttl.ttl_of(name), depends)
+        self.answer_instances(
+            &healthy,
+            RankingTerms { ignored: &[], rule },
+            port,
+            self.zone.service_ttl.ttl_of(name),
+            depends,
+        )
     }
 
     /// Answers a prepared query from the local state.
@@ -183,7 +192,8 @@ impl<'a> DnsLookup<'a> {
             _ => u32::try_from(query.dns_ttl_span.as_secs()).unwrap_or(u32::MAX),
         };
         let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.has_distance(self.view, first));
-        let draft = self.answer_instances(&instances, &query.service.ignore_check_ids, None, ttl, depends);
+        let terms = RankingTerms { ignored: &query.service.ignore_check_ids, rule: query.service.traffic_rule(state) };
+        let draft = self.answer_instances(&instances, terms, None, ttl, depends);
         let is_client_specific = query.service.near == NEAR_CLIENT;
         AnswerDraft { shuffled: draft.shuffled && !is_ordered, is_client_specific, ..draft }
     }
@@ -289,7 +299,10 @@ impl<'a> DnsLookup<'a> {
         }
 
         let question = DnsQuestion { name: host.clone(), record_type: RecordType::ANY };
-        let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
+        // The tag of a steered service is drawn for each client, so a shared draft cannot have its addresses.
+        let is_complete = |draft: &AnswerDraft| {
+            !draft.is_steered() && !draft.external_names().iter().any(|name| self.zone.contains(name))
+        };
         match super::resolve_at_depth(&question, self.view, self.zone, self.depth + 1, self.budget) {
             DnsResolution::Answer(draft) if is_complete(&draft) => {
                 let outside = draft.unresolved_alias_target();

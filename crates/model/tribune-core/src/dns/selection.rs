@@ -12,6 +12,7 @@ use std::ops::Range;
 use super::answer_draft::{AnswerDraft, MessageSection, RecordBundle};
 use super::client_limits::{DnsClientLimits, DnsTransport};
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType};
+use super::steering::RecordSteering;
 use super::weights::{choose_by_weight, random_rank};
 use super::zone::Zone;
 use crate::split_mix::SplitMix64;
@@ -38,6 +39,7 @@ pub struct AnswerLayout {
     group_ends: Vec<usize>,
     set_section: MessageSection,
     records_max: usize,
+    steering: Option<RecordSteering>,
 }
 
 /// The records of one message.
@@ -57,6 +59,8 @@ pub struct SelectedRecords {
     pub is_truncated: bool,
     /// The number of records of the set that the client's limits excluded.
     pub dropped: usize,
+    /// The weights that replace those of the first records, in an incomplete SRV answer that a traffic rule steers.
+    pub srv_weights: Vec<u16>,
 }
 
 #[derive(Debug, Clone)]
@@ -88,7 +92,7 @@ impl AnswerLayout {
     /// Returns the layout of a draft and the table of its records.
     pub fn of(draft: &AnswerDraft) -> (Self, Vec<&DnsRecord>) {
         let mut table = DnsRecordTable::default();
-        let layout = Self {
+        let mut layout = Self {
             answer: table.add_all(&draft.answer),
             authority: table.add_all(&draft.authority),
             additional: table.add_all(&draft.additional),
@@ -100,14 +104,17 @@ impl AnswerLayout {
             group_ends: draft.group_ends.clone(),
             set_section: draft.set_section,
             records_max: draft.records_max,
+            steering: None,
         };
+        let positions = layout.sets.iter().take(1).flatten().map(|bundle| bundle.answer);
+        layout.steering = RecordSteering::of(draft, positions, layout.record_count);
         (layout, table.records)
     }
 
     /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let sets: usize = self.sets.iter().map(|set| size_of_val(set.as_slice())).sum();
-        sets + size_of_val(self.bundled.as_slice())
+        sets + size_of_val(self.bundled.as_slice()) + self.steering.as_ref().map_or(0, RecordSteering::memory_bytes)
     }
 
     /// Selects the records for a client. `salt` must be fresh random bits: they decide the order. `count_fitting`
@@ -129,9 +136,11 @@ impl AnswerLayout {
             }
         };
         let aliases = set.iter().take_while(|bundle| bundle.is_alias).count();
-        let available = set.len().min(self.records_max.saturating_add(aliases));
+        let steered = self.steer_bundles(set, &mut random);
+        let available = steered.as_ref().map_or(set.len(), Vec::len).min(self.records_max.saturating_add(aliases));
         let allowed = available.min(client.records_max(zone) + aliases);
-        let mut chosen = self.choose_bundles(set, allowed, &mut random);
+        let mut chosen = steered.unwrap_or_else(|| self.choose_bundles(set, allowed, &mut random));
+        chosen.truncate(allowed);
 
         let signals_truncation = client.signals_truncation(zone);
         let gets_samples = client.transport == DnsTransport::Udp && !signals_truncation;
@@ -152,10 +161,24 @@ impl AnswerLayout {
                 excess = selected.essential_end.saturating_sub(fitting).div_ceil(ADDRESSES_PER_RECORD).min(spare);
             }
             if excess == 0 {
+                if let Some(steering) = &self.steering
+                    && selected.dropped > 0
+                {
+                    selected.srv_weights = steering.sample_weights(chosen.iter().map(|bundle| bundle.answer));
+                }
                 return selected.trim_additional(fitting);
             }
             chosen.truncate(chosen.len() - excess);
         }
+    }
+
+    /// Returns all bundles that a traffic rule leaves for one client, in order, or `None` if no rule steers them.
+    fn steer_bundles<'s>(&self, set: &'s [BundleLayout], random: &mut SplitMix64) -> Option<Vec<&'s BundleLayout>> {
+        let steering = self.steering.as_ref()?;
+        let mut order = self.choose_bundles(set, set.len(), random);
+        let first_group = self.group_ends.first().map_or(set.len(), |end| set.len().min(*end));
+        steering.arrange(&mut order, |bundle| bundle.answer, if self.shuffled { first_group } else { 0 }, random);
+        Some(order)
     }
 
     /// Returns `count` bundles: random ones in random order, group by group, or the first ones if the order is fixed.

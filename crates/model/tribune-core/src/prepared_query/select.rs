@@ -12,6 +12,7 @@ use crate::instance_rank::{RankCandidate, rank_instances};
 use crate::model::HealthStatus;
 use crate::split_mix::SplitMix64;
 use crate::state::{InstanceView, State, View};
+use crate::traffic::TrafficRule;
 
 /// The reference node is moved to the front if it is among this many nearest results.
 const SELF_AMONG: usize = 10;
@@ -55,6 +56,18 @@ impl NearNode {
     }
 }
 
+impl ServiceQuery {
+    /// Returns whether the traffic rule of the service applies. A query with tags has chosen its instances itself.
+    pub(crate) fn is_steered(&self) -> bool {
+        self.tags.is_empty()
+    }
+
+    /// Returns the traffic rule that applies to the instances of this query in `state`.
+    pub(crate) fn traffic_rule<'a>(&self, state: &'a State) -> Option<&'a TrafficRule> {
+        if self.is_steered() { state.traffic_rule(&self.service) } else { None }
+    }
+}
+
 /// Returns the matching instances, nearest first or else shuffled. `seed` seeds the shuffle.
 pub fn select_instances<'a>(
     view: View<'a>,
@@ -90,9 +103,10 @@ pub fn keep_best<'a>(instances: Vec<InstanceView<'a>>, query: &ServiceQuery, lim
         let weight = if has_warning { weights.warning } else { weights.passing };
         candidates.push(RankCandidate { instance, weight, is_usable: true });
     }
-    let ranks = rank_instances(&candidates, None, &query.ignore_check_ids);
-    let mut ranked: Vec<_> = ranks.into_iter().zip(instances).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
+    // Consul's HTTP API shows instances as they are registered, so no traffic rule applies.
+    let standings = rank_instances(&candidates, None, &query.ignore_check_ids, None);
+    let mut ranked: Vec<_> = standings.into_iter().zip(instances).collect();
+    ranked.sort_by_key(|(standing, _)| standing.rank);
     ranked.into_iter().take(limit).map(|(_, instance)| instance).collect()
 }
 

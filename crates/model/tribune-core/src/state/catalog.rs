@@ -485,6 +485,7 @@ impl State {
             Topic::Leases => self.sessions.leases_index = index,
             Topic::Federation => self.federation.index = index,
             Topic::Config => self.config.index = index,
+            Topic::Traffic => self.config.traffic_index = index,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The names of the nodes and instances that changed most recently, so that a subscriber receives only those.
+//! The names of the nodes, instances and rules that changed most recently, so that a subscriber receives only those.
 //!
 //! Applying the log fills the journal, so a position in it is valid on every server. It is not part of a snapshot, and
 //! no response depends on it: a subscriber that it no longer covers receives its whole slice again.
@@ -28,10 +28,18 @@ pub(super) struct RecordName {
 /// The folded node name and instance ID of a [`RecordName`]. A node sorts before its instances.
 pub(super) type RecordKey = (FoldedName, Option<FoldedName>);
 
+/// What one change was about.
+#[derive(Debug, Clone)]
+enum JournaledChange {
+    Record(RecordName),
+    /// The traffic rule of this service.
+    Rule(FoldedName),
+}
+
 /// The recent changes of a catalog, oldest first.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ChangeJournal {
-    entries: imbl::Vector<(Index, RecordName)>,
+    entries: imbl::Vector<(Index, JournaledChange)>,
     /// The journal has all changes after this index.
     floor: Index,
     /// In the replica of a slice, the lineage and the index of its position at the source.
@@ -62,10 +70,19 @@ impl ChangeJournal {
     /// Notes a change. A record that is replaced must be noted under its old name, so that a subscriber that may not
     /// read the new one removes it.
     pub(super) fn record(&mut self, index: Index, name: RecordName) {
+        self.push(index, JournaledChange::Record(name));
+    }
+
+    /// Notes that the traffic rule of a service has changed.
+    pub(super) fn record_rule(&mut self, index: Index, service: &FoldedName) {
+        self.push(index, JournaledChange::Rule(service.clone()));
+    }
+
+    fn push(&mut self, index: Index, change: JournaledChange) {
         if index <= self.floor {
             return;
         }
-        self.entries.push_back((index, name));
+        self.entries.push_back((index, change));
 
         let entries_max = if self.source.is_some() { REPLICA_ENTRIES_MAX } else { ENTRIES_MAX };
         if self.entries.len() > entries_max
@@ -106,9 +123,24 @@ impl ChangeJournal {
         index >= self.floor
     }
 
-    /// Returns the changes after `index`, newest first.
+    /// Returns the records that have changed after `index`, newest first.
     pub(super) fn after(&self, index: Index) -> impl Iterator<Item = &RecordName> {
-        self.entries.iter().rev().take_while(move |(changed, _)| *changed > index).map(|(_, name)| name)
+        self.changes_after(index).filter_map(|change| match change {
+            JournaledChange::Record(name) => Some(name),
+            JournaledChange::Rule(_) => None,
+        })
+    }
+
+    /// Returns the services whose traffic rule has changed after `index`.
+    pub(super) fn rules_after(&self, index: Index) -> impl Iterator<Item = &FoldedName> {
+        self.changes_after(index).filter_map(|change| match change {
+            JournaledChange::Record(_) => None,
+            JournaledChange::Rule(service) => Some(service),
+        })
+    }
+
+    fn changes_after(&self, index: Index) -> impl Iterator<Item = &JournaledChange> {
+        self.entries.iter().rev().take_while(move |(changed, _)| *changed > index).map(|(_, change)| change)
     }
 }
 

@@ -32,7 +32,7 @@ pub struct CatalogPosition {
 /// The services and nodes that may have changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedNames {
-    /// Services of which an instance, its node or a check of either has changed.
+    /// Services of which an instance, its node, a check of either or the traffic rule has changed.
     pub services: BTreeSet<FoldedName>,
     /// Nodes whose own record or check has changed.
     pub nodes: BTreeSet<FoldedName>,
@@ -112,6 +112,12 @@ impl View<'_> {
         }
         for node in &changed.nodes {
             self.add_services_on(node, &mut changed.services);
+        }
+        for service in state.journal.rules_after(known.index) {
+            let mut spellings = state.services.get(service).into_iter().flat_map(|row| row.names());
+            if spellings.any(|name| self.is_readable(Resource::Service, name.as_str())) {
+                changed.services.insert(service.clone());
+            }
         }
         if changed.services.len() + changed.nodes.len() > CHANGED_NAMES_MAX { None } else { Some(changed) }
     }

@@ -13,6 +13,7 @@ use crate::authority::Authority;
 use crate::change::KeySelection;
 use crate::check::ReservedCheck;
 use crate::command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
+use crate::config_entry::{ConfigChange, ConfigKind};
 use crate::ids::{FoldedName, NodeName};
 use crate::kv::{KvChange, KvKey};
 use crate::kv_replication::{KvGrant, KvReplicationChange, KvSubscription};
@@ -35,6 +36,7 @@ impl Command {
             | Self::Transaction(_)
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => true,
+            Self::Config(change) => change.kind() == ConfigKind::ServiceTraffic,
             Self::Kv(_)
             | Self::KvReplication(_)
             | Self::SetAutopilot { .. }
@@ -42,7 +44,6 @@ impl Command {
             | Self::RaiseFeatureLevel(_)
             | Self::SetDatacenterLink { .. }
             | Self::Federation(_)
-            | Self::Config(_)
             | Self::ShiftIndex(_)
             | Self::SetTakeover(_)
             | Self::SetBackupSecret(_)
@@ -88,8 +89,8 @@ impl State {
             | Command::SetDatacenterLink { .. }
             | Command::ChangeAlerts(_)
             | Command::Federation(_)
-            | Command::ShiftIndex(_)
-            | Command::Config(_) => checker.write(Resource::Operator, ""),
+            | Command::ShiftIndex(_) => checker.write(Resource::Operator, ""),
+            Command::Config(change) => checker.change_config(change),
             Command::Acl(change) => checker.change_acl(change),
             Command::SetTakeover(_) | Command::SetBackupSecret(_) => checker.write(Resource::Acl, ""),
         }
@@ -282,6 +283,21 @@ impl CommandAuthorizer<'_> {
             return Ok(());
         }
         self.write(Resource::Operator, "")
+    }
+
+    /// A traffic rule belongs to its service. Lookups ignore case, so the spelling in use must be writable too.
+    fn change_config(&self, change: &ConfigChange) -> PermissionResult {
+        if change.kind() != ConfigKind::ServiceTraffic {
+            return self.write(Resource::Operator, "");
+        }
+        let (service, spelling) = match change {
+            ConfigChange::Put { entry, .. } => {
+                self.write(Resource::Service, &entry.name)?;
+                (FoldedName::new(&entry.name), entry.name.as_str())
+            }
+            ConfigChange::Delete { name, .. } => (name.clone(), name.as_str()),
+        };
+        self.write(Resource::Service, self.state.traffic_owner(&service).unwrap_or(spelling))
     }
 
     fn change_key(&self, change: &KvChange) -> PermissionResult {

@@ -7,7 +7,7 @@ use super::snapshot::SnapshotRecord;
 use super::topic::Topic;
 use crate::config_entry::{
     CONFIG_ENTRIES_MAX, ConfigChange, ConfigContent, ConfigEntry, ConfigKind, ConfigRefusal, ExportedServices,
-    SamenessGroup,
+    SamenessGroup, TRAFFIC_RULES_MAX,
 };
 use crate::federation::DatacenterEntry;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -16,19 +16,36 @@ use crate::model::Versioned;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ConfigTable {
     pub(super) entries: MeasuredMap<(ConfigKind, FoldedName), Versioned<ConfigEntry>>,
+    /// The index of [`Topic::Config`].
     pub(super) index: Index,
+    /// The index of [`Topic::Traffic`].
+    pub(super) traffic_index: Index,
 }
 
 impl ConfigTable {
     pub(super) fn insert_entry(&mut self, entry: Versioned<ConfigEntry>) {
         self.entries.insert((entry.value.kind(), FoldedName::new(&entry.value.name)), entry);
     }
+
+    /// Fails if there is no room for another entry of this kind.
+    fn require_room(&self, kind: ConfigKind) -> Result<(), ConfigRefusal> {
+        // The rules sort last.
+        let others = self.entries.keys().take_while(|(kind, _)| *kind != ConfigKind::ServiceTraffic).count();
+        let (count, count_max, refusal) = match kind {
+            ConfigKind::ServiceTraffic => (self.entries.len() - others, TRAFFIC_RULES_MAX, ConfigRefusal::TooManyRules),
+            ConfigKind::SamenessGroup | ConfigKind::ExportedServices => {
+                (others, CONFIG_ENTRIES_MAX, ConfigRefusal::TooMany)
+            }
+        };
+        if count < count_max { Ok(()) } else { Err(refusal) }
+    }
 }
 
 impl State {
     /// Returns the configuration entries of one kind, ordered by folded name.
     pub fn config_entries(&self, kind: ConfigKind) -> impl Iterator<Item = &Versioned<ConfigEntry>> {
-        self.config.entries.values().filter(move |entry| entry.value.kind() == kind)
+        let from_kind = self.config.entries.range((kind, FoldedName::new(""))..);
+        from_kind.map(|(_, entry)| entry).take_while(move |entry| entry.value.kind() == kind)
     }
 
     /// Returns one configuration entry.
@@ -55,14 +72,14 @@ impl State {
 
     /// Returns the entry of the sameness group that sets `DefaultForFailover`.
     pub fn default_failover_group(&self) -> Option<&Versioned<ConfigEntry>> {
-        self.config.entries.values().find(|entry| is_default_group(&entry.value))
+        self.config_entries(ConfigKind::SamenessGroup).find(|entry| is_default_group(&entry.value))
     }
 
     /// Returns the `exported-services` entry. There is at most one, because its name must be `default`.
     pub fn exported_services(&self) -> Option<&ExportedServices> {
-        self.config.entries.values().find_map(|entry| match &entry.value.content {
+        self.config_entries(ConfigKind::ExportedServices).find_map(|entry| match &entry.value.content {
             ConfigContent::ExportedServices(exports) => Some(exports),
-            ConfigContent::SamenessGroup(_) => None,
+            ConfigContent::SamenessGroup(_) | ConfigContent::ServiceTraffic(_) => None,
         })
     }
 }
@@ -92,8 +109,8 @@ impl StateChange<'_> {
                 {
                     return Err(ConfigRefusal::DefaultTaken(taken.value.name.clone()));
                 }
-                if old.is_none() && self.state.config.entries.len() >= CONFIG_ENTRIES_MAX {
-                    return Err(ConfigRefusal::TooMany);
+                if old.is_none() {
+                    self.state.config.require_room(entry.kind())?;
                 }
                 let created = old.map_or(self.index, |old| old.created);
                 self.recorder.record_config(old.map(|old| &old.value), new);
@@ -105,8 +122,22 @@ impl StateChange<'_> {
             }
         }
 
-        self.touched.insert(Topic::Config);
+        let (kind, name) = key;
+        self.touched.insert(kind.topic());
+        if kind == ConfigKind::ServiceTraffic {
+            self.touched.extend(self.state.journal_traffic_change(self.state.index, &name));
+        }
         Ok(())
+    }
+}
+
+impl ConfigKind {
+    /// Returns the topic that covers all entries of this kind.
+    pub fn topic(self) -> Topic {
+        match self {
+            Self::SamenessGroup | Self::ExportedServices => Topic::Config,
+            Self::ServiceTraffic => Topic::Traffic,
+        }
     }
 }
 

@@ -173,7 +173,7 @@ impl State {
 
     /// Returns the services that the journal's entries after an index have changed.
     fn journaled_services(&self, after: Index) -> BTreeSet<FoldedName> {
-        let mut services = BTreeSet::new();
+        let mut services: BTreeSet<_> = self.journal.rules_after(after).cloned().collect();
         let mut nodes = BTreeSet::new();
         for name in self.journal.after(after) {
             match &name.instance {

@@ -6,6 +6,7 @@ use super::snapshot::SnapshotRecord;
 use super::topic::Topic;
 use super::view::{InstanceView, NodeView};
 use crate::authority::Authority;
+use crate::config_entry::ConfigKind;
 use crate::model::{Check, Node, ServiceInstance, SmallMap, Versioned};
 use crate::session::Session;
 
@@ -46,6 +47,7 @@ impl State {
             Topic::Sessions => sum_until(view.sessions().map(session_bytes), enough),
             Topic::NodeSessions(node) => sum_until(view.sessions_on(node.as_str()).map(session_bytes), enough),
             Topic::Acl | Topic::GlobalAcl => sum_until(self.acl().objects().map(|_| 2 * RECORD_BYTES), enough),
+            Topic::Traffic => sum_until(self.config_entries(ConfigKind::ServiceTraffic).map(|_| RECORD_BYTES), enough),
             Topic::Autopilot | Topic::Session(_) | Topic::Leases | Topic::Federation | Topic::Config => RECORD_BYTES,
         }
     }

@@ -67,7 +67,12 @@ impl View<'_> {
         }
         remove_secrets(&mut records);
 
-        records.push(self.index_record(Topic::Service(FoldedName::new(&query.service))));
+        let service = FoldedName::new(&query.service);
+        // The receiver may not get the criteria, so it could not tell that the rule does not apply.
+        if query.is_steered() && !instances.is_empty() {
+            records.extend(self.traffic_record(&service));
+        }
+        records.push(self.index_record(Topic::Service(service)));
         let Some(near) = NearNode::resolve(self, &query.near, origin) else { return records };
         let named = |record: &SnapshotRecord| {
             let SnapshotRecord::Node(node) = record else { return None };
@@ -143,6 +148,7 @@ impl State {
             | Topic::Leases
             | Topic::Federation
             | Topic::Config
+            | Topic::Traffic
             | Topic::Coordinates
             | Topic::Queries
             | Topic::Acl

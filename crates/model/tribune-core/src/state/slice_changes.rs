@@ -168,6 +168,10 @@ impl View<'_> {
             position.pass = last.map(|last| SlicePass { after: Some(last), ..pass });
         }
         position.page_index = now.topic_index;
+        if let Topic::Service(service) = query.topic {
+            // Every page has the rule, so one without it removes it, and no cursor can move past it.
+            changes.records.extend(self.traffic_record(service));
+        }
         changes.records.push(SnapshotRecord::Topic(query.topic.clone(), scope.visible_index(now.topic_index)));
 
         changes.is_complete = position.pass.is_none() && position.topic_index == now.topic_index;

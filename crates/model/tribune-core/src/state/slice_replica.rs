@@ -112,7 +112,10 @@ impl SliceReplica {
 fn is_foreign(record: &SnapshotRecord, topic: &Topic) -> bool {
     match (record, topic) {
         (SnapshotRecord::Instance(instance), Topic::Service(name)) => instance.value.name.folded() != *name,
-        (SnapshotRecord::Instance(_) | SnapshotRecord::Check(_), Topic::Nodes) => true,
+        (SnapshotRecord::SliceTraffic(service, _), Topic::Service(name)) => service != name,
+        (SnapshotRecord::Instance(_) | SnapshotRecord::Check(_) | SnapshotRecord::SliceTraffic(..), Topic::Nodes) => {
+            true
+        }
         _ => false,
     }
 }

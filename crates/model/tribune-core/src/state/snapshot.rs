@@ -31,6 +31,7 @@ use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::session::{Session, SessionId};
 use crate::takeover::TakeoverState;
+use crate::traffic::TrafficRule;
 
 /// One record of a snapshot. Large payloads are boxed because a record is moved many times during decoding.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -121,6 +122,9 @@ pub enum SnapshotRecord {
     KvReplication(Box<KvReplicationRecord>),
     /// The index of the last purge of the history. Omitted if there was none.
     HistoryPurged(Index),
+    /// The traffic rule of a service, only in its slices. Version 0.1 skips this, but would reject a configuration
+    /// entry of a new kind.
+    SliceTraffic(FoldedName, TrafficRule),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -188,6 +192,7 @@ impl SnapshotRecord {
             | Self::BackupSecret(_)
             | Self::Alert(..)
             | Self::HistoryPurged(_)
+            | Self::SliceTraffic(..)
             | Self::Identity(_)
             | Self::Datacenter(_)
             | Self::Promotion(_)
@@ -242,6 +247,9 @@ impl State {
         }
         if self.config.index.max(old.config.index) > Index(0) {
             self.config.index = index;
+        }
+        if self.config.traffic_index.max(old.config.traffic_index) > Index(0) {
+            self.config.traffic_index = index;
         }
         if self.acl.index.max(old.acl.index) > Index(0) {
             self.acl.index = index;
@@ -360,6 +368,7 @@ impl State {
             (Topic::GlobalAcl, self.acl.global_index),
             (Topic::Federation, self.federation.index),
             (Topic::Config, self.config.index),
+            (Topic::Traffic, self.config.traffic_index),
         ];
         let lists = lists.into_iter().filter(|(_, index)| *index > Index(0));
         let gone_keys = self.keys.tombstones.topics(Topic::Key);
@@ -476,6 +485,7 @@ impl State {
                 SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
                 SnapshotRecord::Restrictions(restrictions) => state.federation.restrictions = restrictions.into(),
                 SnapshotRecord::ConfigEntry(entry) => state.config.insert_entry(*entry),
+                SnapshotRecord::SliceTraffic(service, rule) => state.insert_slice_rule(&service, rule),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);
                 }

@@ -34,7 +34,7 @@ pub enum Topic {
     Checks,
     /// One node: its record, instances and checks.
     Node(FoldedName),
-    /// One service: its instances, their nodes and all checks of both.
+    /// One service: its instances, their nodes and all checks of both, and its traffic rule while it has instances.
     Service(FoldedName),
     /// The autopilot configuration.
     Autopilot,
@@ -58,10 +58,12 @@ pub enum Topic {
     Leases,
     /// The identity of this datacenter, the directory of the others, and the primary.
     Federation,
-    /// All configuration entries, and which datacenters are drained.
+    /// The configuration entries except for traffic rules, and which datacenters are drained.
     Config,
     /// The ACL objects that are replicated between datacenters, and the progress of their replication.
     GlobalAcl,
+    /// All traffic rules.
+    Traffic,
 }
 
 impl Topic {
@@ -170,6 +172,7 @@ impl State {
             | Topic::Sessions
             | Topic::Leases
             | Topic::Federation
+            | Topic::Traffic
             | Topic::Config => false,
         }
     }
@@ -201,6 +204,7 @@ impl State {
             Topic::Leases => self.sessions.leases_index,
             Topic::Federation => self.federation.index,
             Topic::Config => self.config.index,
+            Topic::Traffic => self.config.traffic_index,
         }
     }
 }

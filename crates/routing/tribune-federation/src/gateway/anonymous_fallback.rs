@@ -96,6 +96,10 @@ impl AnonymousFallback<'_> {
             {
                 VisibleShare::Nothing
             }
+            // The read of one rule reports its denial.
+            ResponseFilter::ConfigKind if path.rest().trim_end_matches('/') == "service-traffic" => {
+                self.share_below(Resource::Service, "")
+            }
             _ => VisibleShare::All,
         }
     }

@@ -187,6 +187,7 @@ impl CatalogMirror {
             was_denied: call.was_denied,
             wait_ms: if call.blocks { calls::wait_ms(wait) } else { 0 },
             push,
+            has_rules: true,
         }
     }
 

@@ -32,6 +32,7 @@ mod slow_peers;
 mod sockets;
 mod tokens;
 mod topology;
+mod traffic_rules;
 mod uplink;
 mod withheld_tokens;
 mod world;

@@ -385,7 +385,12 @@ fn identify(part: &FoundRecords, topic: Option<&Topic>, is_planned_here: bool) -
         let records = if part.version.is_none() { Some(view.slice(topic)) } else { None };
         unindexed = Some(encode_message(&(records, part.query.as_deref())).ok());
     }
-    hasher.hash_one((&part.datacenter, part.age.is_some(), rights, lineage, index, unindexed))
+    let hash = hasher.hash_one((&part.datacenter, part.age.is_some(), rights, lineage, index, unindexed));
+    // A copy that version 0.1 has made has the same index, but no traffic rule.
+    match topic {
+        Some(Topic::Service(name)) if !is_absent && part.state.traffic_rule(name.as_str()).is_some() => !hash,
+        _ => hash,
+    }
 }
 
 /// Returns how long a caller that has `known` waits before it gets `version`, or `None` if it is not new.

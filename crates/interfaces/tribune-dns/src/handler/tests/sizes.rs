@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
+use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry};
+use tribune_core::traffic::{TagShare, TrafficRule};
 use tribune_core::{Command, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName};
 
 use super::*;
@@ -53,6 +55,32 @@ fn only_private_clients_get_large_datagrams() {
         let (message, bytes) = srv_datagram(&handler, client, 8192);
         assert!(message.metadata.truncation && (1100..=1232).contains(&bytes), "{bytes} bytes for {client}");
     }
+}
+
+#[test]
+fn a_truncated_answer_has_weights_that_keep_the_shares() {
+    let mut state = State::default();
+    let shares = [("blue", 3), ("green", 1)].map(|(tag, share)| TagShare { tag: tag.into(), share }).to_vec();
+    let content = ConfigContent::ServiceTraffic(TrafficRule { shares });
+    let entry = ConfigEntry { name: "web".into(), meta: Default::default(), content };
+    state.apply(Index(1), &Command::Config(Box::new(ConfigChange::Put { entry, expected: None })));
+    for port in 1..=100 {
+        let mut web = ServiceInstance::new(InstanceId::new("web").unwrap(), ServiceName::new("web").unwrap());
+        web.port = port;
+        web.tags = [if port == 1 { "blue" } else { "green" }].into_iter().map(Into::into).collect();
+        let node = Node::new(NodeName::new(format!("n{port}")).unwrap(), "10.0.0.1");
+        state.apply(Index(state.index().0 + 1), &Registration { service: Some(web), ..Registration::new(node) }.into());
+    }
+    let handler = server(Some(Arc::new(state)), Arc::new(NoOtherDatacenters), LiveDnsConfig::new(config()));
+
+    let (message, _) = srv_datagram(&handler, "::1", 512);
+    assert!(message.metadata.truncation);
+    let mut weights = [0; 2];
+    for record in &message.answers {
+        let hickory_proto::rr::RData::SRV(srv) = &record.data else { panic!("{record:?}") };
+        weights[usize::from(srv.port > 1)] += srv.weight.div_ceil(256);
+    }
+    assert_eq!(weights, [256, 85]);
 }
 
 #[test]

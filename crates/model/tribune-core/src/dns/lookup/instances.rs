@@ -9,10 +9,21 @@ use super::{DnsLookup, address_record};
 use crate::dns::answer_draft::{AnswerDraft, DraftDependencies, RecordBundle};
 use crate::dns::domain_name::DomainName;
 use crate::dns::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
-use crate::instance_rank::{InstanceRank, RankCandidate, RankedInstance, has_preference, rank_instances};
-use crate::model::HealthStatus;
+use crate::dns::steering::{steer_aliases, steer_srv_records};
+use crate::instance_rank::{
+    InstanceRank, RankCandidate, RankedInstance, has_preference, instance_weight, rank_instances,
+};
 use crate::state::InstanceView;
+use crate::traffic::{InstanceShare, TrafficRule};
 use crate::weight_scale::WeightScale;
+
+/// What decides the ranks in one lookup, besides the instances and the agent's zone.
+#[derive(Clone, Copy)]
+pub(super) struct RankingTerms<'a> {
+    /// The IDs of the checks that do not count.
+    pub(super) ignored: &'a [String],
+    pub(super) rule: Option<&'a TrafficRule>,
+}
 
 /// A selected instance, with what its records need.
 struct SelectedInstance<'a> {
@@ -20,6 +31,7 @@ struct SelectedInstance<'a> {
     address: Option<RegisteredAddress>,
     weight: u16,
     rank: InstanceRank,
+    share: Option<InstanceShare>,
 }
 
 /// The selected instances in the order of their records.
@@ -41,18 +53,17 @@ struct SrvTarget {
 }
 
 impl<'a> DnsLookup<'a> {
-    /// The records of these instances. SRV records have the port with the name `port`, or else the default one. The
-    /// checks with the `ignored` IDs do not count for the ranks.
+    /// The records of these instances. SRV records have the port with the name `port`, or else the default one.
     pub(super) fn answer_instances(
         self,
         instances: &[InstanceView<'a>],
-        ignored: &[String],
+        terms: RankingTerms<'_>,
         port: Option<&str>,
         ttl: u32,
         depends: DraftDependencies,
     ) -> AnswerDraft {
         let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
-        let SortedInstances { instances, is_ranked } = self.sort_by_rank(instances, ignored, weight_scale);
+        let SortedInstances { instances, is_ranked } = self.sort_by_rank(instances, terms, weight_scale);
         let draft = match self.question.record_type {
             RecordType::SRV => AnswerDraft { weight_scale, ..self.answer_srv(&instances, port, ttl, depends) },
             // An alias answers a question of any type (RFC 1034).
@@ -68,7 +79,7 @@ impl<'a> DnsLookup<'a> {
     fn sort_by_rank(
         self,
         instances: &[InstanceView<'a>],
-        ignored: &[String],
+        RankingTerms { ignored, rule }: RankingTerms<'_>,
         weight_scale: WeightScale,
     ) -> SortedInstances<'a> {
         let mut candidates = Vec::with_capacity(instances.len());
@@ -84,17 +95,24 @@ impl<'a> DnsLookup<'a> {
                 Some(RegisteredAddress::Invalid(_)) | None => false,
             };
             candidates.push(RankCandidate { instance, weight, is_usable });
-            selected.push(SelectedInstance { view: instance, address, weight, rank: InstanceRank::NEUTRAL });
+            selected.push(SelectedInstance {
+                view: instance,
+                address,
+                weight,
+                rank: InstanceRank::NEUTRAL,
+                share: None,
+            });
         }
 
         let preference = self.zone.preference.as_ref();
-        if !self.zone.always_ranks && !has_preference(&candidates, preference) {
+        if !self.zone.always_ranks && rule.is_none() && !has_preference(&candidates, preference) {
             return SortedInstances { instances: selected, is_ranked: false };
         }
 
-        let ranks = rank_instances(&candidates, preference, ignored);
-        for (instance, rank) in selected.iter_mut().zip(ranks) {
-            instance.rank = rank;
+        let standings = rank_instances(&candidates, preference, ignored, rule);
+        for (instance, standing) in selected.iter_mut().zip(standings) {
+            instance.rank = standing.rank;
+            instance.share = standing.share;
         }
         selected.sort_by_key(|instance| instance.rank);
         SortedInstances { instances: selected, is_ranked: true }
@@ -129,7 +147,9 @@ impl<'a> DnsLookup<'a> {
             };
 
             // Instances can share an address. Their sum would make the default weights unequal, so the highest counts.
-            let position = *positions.entry(answer.data.clone()).or_insert(bundles.len());
+            // Each tag of a traffic rule needs its own record, because an answer has only one of them.
+            let group = instance.share.map(|share| share.group);
+            let position = *positions.entry((answer.data.clone(), group)).or_insert(bundles.len());
             if position == bundles.len() {
                 bundles.push(RecordBundle { weight: instance.weight, ..instance.to_bundle(answer) });
             } else if bundles[position].rank() == instance.rank {
@@ -159,6 +179,7 @@ impl<'a> DnsLookup<'a> {
         let mut aliases: Vec<RecordBundle> = sets.into_iter().flatten().collect();
         // An alias that leads here follows the first set, which must not depend on the order of the instances.
         aliases.sort_by(|left, right| left.answer.cmp(&right.answer));
+        steer_aliases(&mut aliases);
 
         let mut sets = Vec::new();
         for RecordBundle { answer, weight, instance, .. } in aliases {
@@ -207,6 +228,7 @@ impl<'a> DnsLookup<'a> {
             let bundle = selected.to_bundle(DnsRecord { owner: RecordOwner::Question, ttl, data });
             units.push(RecordBundle { additional: target.records, external_name: target.external_name, ..bundle });
         }
+        steer_srv_records(&mut units);
         AnswerDraft { unusable, ..AnswerDraft::ranked(units, depends) }
     }
 
@@ -242,17 +264,8 @@ impl<'a> DnsLookup<'a> {
 impl SelectedInstance<'_> {
     fn to_bundle(&self, answer: DnsRecord) -> RecordBundle {
         let node = self.view.node.value.name.clone();
-        let instance = RankedInstance { rank: self.rank, node, id: self.view.service.value.id.clone() };
+        let instance =
+            RankedInstance { rank: self.rank, share: self.share, node, id: self.view.service.value.id.clone() };
         RecordBundle { instance: Some(instance), ..RecordBundle::from_record(answer) }
     }
-}
-
-fn instance_weight(instance: &InstanceView<'_>, scale: WeightScale) -> u16 {
-    let weights = instance.service.value.weights;
-    let weight = match instance.status() {
-        HealthStatus::Passing => weights.passing,
-        HealthStatus::Warning => weights.warning,
-        HealthStatus::Critical => 0,
-    };
-    scale.apply(&instance.service.value, weight)
 }

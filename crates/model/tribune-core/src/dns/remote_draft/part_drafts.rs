@@ -1,9 +1,11 @@
 //! The drafts of the datacenters in a remote lookup, and the steps that make one draft of them. Whether the records are
 //! stale or incomplete plays no part here.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use super::{RemoteDraftSource, RemoteQuestion};
+use crate::dns::steering::steer_srv_records;
 use crate::dns::{AnswerDraft, DnsQuestion, DraftDependencies, RecordData, RecordType, ResponseCode, Zone};
 use crate::federation::SearchScope;
 use crate::lookup::LookupScope;
@@ -127,8 +129,10 @@ fn unite_records(listing: Vec<PartDraft>) -> AnswerDraft {
     let records_max = listing.first().map_or(usize::MAX, |part| part.draft.records_max);
     // A client compares the SRV weights of all other datacenters with each other.
     let scale = listing.iter().map(|part| part.draft.weight_scale).max().unwrap_or(WeightScale::ONE);
+    let has_rule = listing.iter().any(|part| part.draft.is_steered());
     let mut bundles = Vec::new();
     for (position, PartDraft { draft, is_local }) in listing.into_iter().enumerate() {
+        let is_beside_rule = has_rule && !draft.is_steered();
         for mut bundle in draft.sets.into_iter().flatten() {
             bundle.remoteness = if is_local { 0 } else { position + 1 };
             if let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
@@ -138,12 +142,26 @@ fn unite_records(listing: Vec<PartDraft>) -> AnswerDraft {
                     *weight = scale.convert(*weight, draft.weight_scale);
                 }
             }
+            if is_beside_rule {
+                bundle.claim_own_weight();
+            }
             bundles.push(bundle);
         }
     }
 
     bundles.sort_by_key(|bundle| (bundle.rank(), bundle.remoteness));
-    let mut seen = BTreeSet::new();
-    bundles.retain(|bundle| seen.insert(bundle.answer.data.clone()));
+    steer_srv_records(&mut bundles);
+    // A record belongs to the first datacenter that has it. There, each tag of a traffic rule may have it once.
+    let mut owners = BTreeMap::new();
+    bundles.retain(|bundle| match owners.entry(bundle.answer.data.clone()) {
+        Entry::Vacant(unowned) => {
+            unowned.insert(bundle.remoteness);
+            true
+        }
+        Entry::Occupied(owner) => {
+            let is_address = bundle.answer.data.record_type() != RecordType::SRV;
+            is_address && bundle.share().is_some() && *owner.get() == bundle.remoteness
+        }
+    });
     AnswerDraft { records_max, ..AnswerDraft::ranked(bundles, DraftDependencies::Everything) }
 }

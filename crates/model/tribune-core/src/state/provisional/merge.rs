@@ -60,7 +60,7 @@ impl ProvisionalCatalog {
         let old = std::mem::replace(&mut self.log, log.clone());
         let nodes = differing_keys(&old.nodes, &log.nodes);
         let lists = [Topic::Catalog, Topic::Nodes, Topic::Services, Topic::Checks];
-        let tables = [Topic::Coordinates, Topic::Queries, Topic::Config];
+        let tables = [Topic::Coordinates, Topic::Queries, Topic::Config, Topic::Traffic];
         let mut touched: Vec<Topic> =
             lists.into_iter().chain(tables).filter(|topic| old.index_of(topic) != log.index_of(topic)).collect();
         touched.extend(nodes.iter().cloned().map(Topic::Node));
@@ -78,6 +78,9 @@ impl ProvisionalCatalog {
                 self.state.index = index;
                 touched.extend(commands.iter().flat_map(|command| self.state.apply(index, command).touched));
                 self.copy_other_tables(log);
+                for service in log.traffic_changes_since(&old) {
+                    touched.extend(self.state.journal_traffic_change(index, &service));
+                }
                 touched.iter().for_each(|topic| self.state.set_topic_index(topic, index));
                 if log.renumbered_at() > old.index {
                     touched.extend(self.state.touch_catalog());
@@ -185,6 +188,7 @@ impl ProvisionalCatalog {
         };
         self.state.queries.index = own.queries.index;
         self.state.config.index = own.config.index;
+        self.state.config.traffic_index = own.config.traffic_index;
     }
 }
 
