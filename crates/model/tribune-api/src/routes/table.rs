@@ -199,8 +199,8 @@ pub static ROUTES: &[ApiRoute] = rows! {
                                                         reuse: Never, body: Archive, kind: Snapshot;
 
     // Configuration entries.
-    "/v1/config"                                SERVER  [OPERATOR_WRITE];
-    "/v1/config/{*rest}"                        SERVER  [OPERATOR_WRITE, GET => ByName] filter: ConfigKind;
+    "/v1/config"                                SERVER  [ByName];
+    "/v1/config/{*rest}"                        SERVER  [ByName] filter: ConfigKind;
     "/v1/exported-services"                     SERVER  [Needs(Mesh, Read)];
 
     // The service mesh, which has no data.
