@@ -12,7 +12,7 @@ use tribune_api::hcl::{self, ConfigFormat};
 use super::flag::read_text;
 use super::output::CommandResult;
 
-/// Manages sameness groups and exported services.
+/// Manages sameness groups, exported services and traffic rules.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ConfigCommand {
     Write(write::ConfigWriteArguments),

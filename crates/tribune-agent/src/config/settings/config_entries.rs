@@ -10,7 +10,8 @@ use crate::config::Config;
 const KEY: &str = "config_entries.bootstrap";
 
 pub(super) fn resolve_config_entries(config: &mut Config) -> Vec<ConfigEntry> {
-    let description = "sameness-group and exported-services entries that a new leader creates unless they exist";
+    let description =
+        "sameness-group, exported-services and service-traffic entries that a new leader creates unless they exist";
     let mut entries = Vec::new();
     for node in config.read_blocks(KEY, description) {
         let document = ConfigEntryDocument::from_node(&node);

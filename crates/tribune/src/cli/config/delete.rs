@@ -10,7 +10,7 @@ use crate::cli::output::{CommandResult, succeed_with};
 /// Deletes a configuration entry.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ConfigDeleteArguments {
-    /// The kind: sameness-group or exported-services.
+    /// The kind: sameness-group, exported-services or service-traffic.
     #[arg(long)]
     kind: Option<String>,
     /// The name of the entry.

@@ -9,7 +9,7 @@ use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with
 /// Lists the names of the configuration entries of one kind. JSON output has the whole entries.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ConfigListArguments {
-    /// The kind: sameness-group or exported-services.
+    /// The kind: sameness-group, exported-services or service-traffic.
     #[arg(long)]
     kind: Option<String>,
     /// Passed to the servers, which reject it: as in Consul, the supported kinds cannot be filtered.

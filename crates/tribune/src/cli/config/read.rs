@@ -9,7 +9,7 @@ use crate::cli::output::{CommandResult, indent_json, succeed_with};
 /// Prints a configuration entry as JSON.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ConfigReadArguments {
-    /// The kind: sameness-group or exported-services.
+    /// The kind: sameness-group, exported-services or service-traffic.
     #[arg(long)]
     kind: Option<String>,
     /// The name of the entry.

@@ -8,7 +8,7 @@ use crate::cli::datacenter_names::warn_about_names_in;
 use crate::cli::flag::parse_whole_number;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Creates or replaces a configuration entry of the kind sameness-group or exported-services.
+/// Creates or replaces a configuration entry of the kind sameness-group, exported-services or service-traffic.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ConfigWriteArguments {
     /// Writes only if the entry's modify index equals -modify-index. With 0, writes only if the entry does not exist.
