@@ -59,7 +59,7 @@ async fn a_client_agent_follows_a_rule_of_its_own_datacenter() {
         sleep(5 * SECOND).await;
         set_share(&home, "web", share);
         sleep(SECOND / 2).await;
-        assert_eq!(share_in(&catalog.cached(&topic, &Authority::Anonymous).unwrap(), "web"), share);
+        assert_eq!(share_in(&Catalog::cached(&catalog, &topic, &Authority::Anonymous).unwrap(), "web"), share);
     }
 }
 
