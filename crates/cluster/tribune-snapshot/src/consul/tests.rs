@@ -1,8 +1,10 @@
 //! Tests with the archives that `testdata/README.md` describes, and with handwritten records.
 
 use serde_json::{Value, json};
+use tribune_api::config_entry::ConfigEntryDocument;
 use tribune_api::conversion_report::ConversionReport;
 use tribune_core::acl::{AclChange, AclId, AclObject, EnrolledHost, Invitation, InvitedRole, SecretHash, TokenSecret};
+use tribune_core::config_entry::ConfigChange;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
     Authority, Command, DatacenterName, Index, KvChange, KvEntry, KvKey, Session, SessionChange, SessionId, State,
@@ -259,6 +261,17 @@ fn localities_and_session_checks_survive_import_and_export() {
     assert_eq!(json!(service_definition(&instance.service.value))["Locality"], service["Locality"]);
     let check = &instance.node_checks().next().unwrap().value;
     assert_eq!((check.definition.as_ref().unwrap().session_name.as_str(), check.interval.as_str()), ("s", "5s"));
+}
+
+#[test]
+fn an_export_names_the_traffic_rules_that_it_drops() {
+    let rule = json!({"Kind": "service-traffic", "Name": "web", "Shares": [{"Tag": "blue", "Share": 1}]});
+    let entry = ConfigEntryDocument::from_body(rule.to_string().as_bytes()).unwrap().into_entry().unwrap();
+    let mut state = State::default();
+    state.apply(Index(1), &Command::Config(Box::new(ConfigChange::Put { entry, expected: None })));
+    let report = export_archive(&state, "dc1", &ForeignRecords::default(), Timestamp(0)).unwrap().report;
+    assert_eq!(summary(&report), ["1 Traffic rules Skipped"]);
+    assert_eq!(report.losses().next().unwrap().examples, ["web"]);
 }
 
 #[test]
