@@ -313,7 +313,8 @@ mod tests {
             query.add_query(Query::query(question.clone(), RecordType::ANY));
             let mut message = query.to_vec().unwrap();
             let names = if is_compressed { NameEncoding::Compressed } else { NameEncoding::Uncompressed };
-            let encoding = RecordEncoding { question: b"\x03wEb\x07service\x06consul\0", names, serial: SERIAL, srv_weights: &[] };
+            let sent = b"\x03wEb\x07service\x06consul\0";
+            let encoding = RecordEncoding { question: sent, names, serial: SERIAL, srv_weights: &[] };
 
             let records = EncodedRecords::new(&table.iter().collect::<Vec<_>>(), encoding.question).unwrap();
             let positions: Vec<usize> = picks.iter().map(|pick| pick.index(table.len())).collect();

@@ -153,7 +153,7 @@ impl EndpointRequest {
         let select = |(position, found)| Some(self.select(found, criteria?, position, false));
         let mut datacenters: Vec<_> = parts.iter().enumerate().filter_map(select).collect();
 
-        // The ranks within a tier are compared, so a priority or rule in one of its datacenters makes health count in all.
+        // The ranks within a tier are compared, so a priority or rule in one datacenter makes health count in all.
         let is_ranked = |it: &DatacenterEndpoints| {
             it.endpoints.iter().any(|it| it.rank.priority != DEFAULT_PRIORITY || it.share.is_some())
         };

@@ -127,14 +127,7 @@ impl AnswerLayout {
         count_fitting: &dyn Fn(&SelectedRecords) -> usize,
     ) -> SelectedRecords {
         let mut random = SplitMix64(salt);
-        let set: &[BundleLayout] = match self.sets.as_slice() {
-            [] => &[],
-            [only] => only,
-            several => {
-                let weights = several.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
-                &several[choose_by_weight(weights, &mut random).unwrap_or_default()]
-            }
-        };
+        let set = self.choose_set(&mut random);
         let aliases = set.iter().take_while(|bundle| bundle.is_alias).count();
         let steered = self.steer_bundles(set, &mut random);
         let available = steered.as_ref().map_or(set.len(), Vec::len).min(self.records_max.saturating_add(aliases));
@@ -161,14 +154,29 @@ impl AnswerLayout {
                 excess = selected.essential_end.saturating_sub(fitting).div_ceil(ADDRESSES_PER_RECORD).min(spare);
             }
             if excess == 0 {
-                if let Some(steering) = &self.steering
-                    && selected.dropped > 0
-                {
-                    selected.srv_weights = steering.sample_weights(chosen.iter().map(|bundle| bundle.answer));
-                }
+                selected.srv_weights = self.replace_weights(&chosen, selected.dropped);
                 return selected.trim_additional(fitting);
             }
             chosen.truncate(chosen.len() - excess);
+        }
+    }
+
+    fn choose_set(&self, random: &mut SplitMix64) -> &[BundleLayout] {
+        match self.sets.as_slice() {
+            [] => &[],
+            [only] => only,
+            several => {
+                let weights = several.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
+                &several[choose_by_weight(weights, random).unwrap_or_default()]
+            }
+        }
+    }
+
+    /// Returns the [`SelectedRecords::srv_weights`] of a message. Those of a complete one are in its records already.
+    fn replace_weights(&self, chosen: &[&BundleLayout], dropped: usize) -> Vec<u16> {
+        match &self.steering {
+            Some(steering) if dropped > 0 => steering.sample_weights(chosen.iter().map(|bundle| bundle.answer)),
+            Some(_) | None => Vec::new(),
         }
     }
 

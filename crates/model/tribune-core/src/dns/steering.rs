@@ -58,8 +58,8 @@ impl AnswerDraft {
         self.sets.iter().flatten().any(|bundle| bundle.share().is_some())
     }
 
-    /// Keeps only what an alias that leads here resolves to. Under a traffic rule, `random` draws the tag, so the result
-    /// is for one client only.
+    /// Keeps only what an alias that leads here resolves to. Under a traffic rule, `random` draws the tag, so the
+    /// result is for one client only.
     pub fn choose_for_alias(&mut self, random: u64) {
         if !self.is_steered() {
             return self.choose_set(0);
@@ -189,7 +189,7 @@ fn srv_weights(records: &[Option<RecordShare>]) -> Vec<u16> {
     weights
 }
 
-/// Returns the relative load of each record. Each datacenter keeps the sum of its weights, and divides it by its shares.
+/// Returns the relative load of each record. Each datacenter divides the sum of its weights by its shares.
 fn record_loads(records: &[Option<RecordShare>]) -> Vec<f64> {
     let mut by_datacenter = BTreeMap::<usize, Vec<(usize, InstanceShare)>>::new();
     for (at, record) in records.iter().enumerate() {

@@ -25,7 +25,7 @@ impl State {
             .or_else(|| Some(self.config_entry(ConfigKind::ServiceTraffic, service.as_str())?.value.name.as_str()))
     }
 
-    /// Notes in the journal that a rule has changed at `index`, and returns the topics of the catalog that this changes.
+    /// Notes in the journal that a rule has changed at `index`, and returns the catalog topics that this touches.
     pub(super) fn journal_traffic_change(&mut self, index: Index, service: &FoldedName) -> Vec<Topic> {
         // Without instances, no answer depends on the rule, and the first instance brings it along.
         if !self.services.contains_key(service) {
