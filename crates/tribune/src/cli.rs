@@ -60,6 +60,7 @@ mod snapshot;
 mod status;
 mod takeover;
 mod tls;
+mod traffic;
 mod troubleshoot;
 mod validate;
 mod version;
@@ -146,6 +147,7 @@ enum TribuneCommand {
     Takeover(takeover::TakeoverCommand),
     #[command(subcommand)]
     Tls(tls::TlsCommand),
+    Traffic(traffic::TrafficArguments),
     #[command(subcommand)]
     Troubleshoot(troubleshoot::TroubleshootCommand),
     Validate(validate::ValidateArguments),
@@ -201,6 +203,7 @@ impl TribuneCommand {
             Self::Takeover(command) => takeover::run(&command),
             Self::Xds(command) => xds::run(&command),
             Self::Tls(command) => tls::run(&command),
+            Self::Traffic(arguments) => traffic::run(&arguments),
             Self::Troubleshoot(command) => troubleshoot::run(&command),
             Self::Validate(arguments) => validate::run(&arguments),
             Self::Version(arguments) => version::run(&arguments),

@@ -8,3 +8,4 @@ mod failover;
 mod fields;
 mod naming;
 mod pushes;
+mod steering;

@@ -41,6 +41,7 @@ mod steering;
 mod stream_floods;
 mod tie_breaker;
 pub(crate) mod traffic_rules;
+mod traffic_command;
 mod undelivered_results;
 mod watch_floods;
 mod without_proc;

@@ -67,6 +67,7 @@ pub mod prepared_query;
 pub mod session;
 pub mod status;
 pub mod takeover;
+pub mod traffic;
 pub mod txn;
 
 pub use agent_address::AgentAddress;

@@ -102,6 +102,7 @@ pub fn datacenter_router(
         .merge(clients::routes())
         .merge(routes::servers::routes())
         .merge(routes::state_size::routes())
+        .merge(routes::traffic::routes())
         .merge(routes::backup_secret::routes())
         .merge(routes::maintenance::routes())
         .merge(routes::node_lease::routes())

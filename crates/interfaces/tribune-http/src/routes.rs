@@ -31,5 +31,6 @@ pub(crate) mod snapshot;
 pub(crate) mod state_size;
 pub(crate) mod status;
 pub(crate) mod summary;
+pub(crate) mod traffic;
 pub(crate) mod txn;
 pub(crate) mod unsupported;

@@ -63,6 +63,7 @@ pub mod session;
 pub mod state_size;
 pub mod summary;
 pub mod takeover;
+pub mod traffic;
 pub mod txn;
 
 pub mod address_translation;

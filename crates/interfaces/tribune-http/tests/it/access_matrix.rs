@@ -124,6 +124,7 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/nodes", "", "node:far r", Hidden("far")),
     ("GET /v1/tribune/instances", "", "node:far r, service:db r", Hidden("db")),
     ("GET /v1/tribune/search?matching=db", "", "service:db r", Hidden("db")),
+    ("GET /v1/tribune/traffic?service=db", "", "service:db r", Refused),
     ("GET /v1/tribune/locks", "", "", Same),
     ("GET /v1/tribune/history?author=any", "", "acl: r", Refused),
     ("GET /v1/tribune/history?kind=acl", "", "acl: r", Redacted("ObjectID")),

@@ -142,6 +142,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/nodes"                         CACHED  [ByName] subject: Summary, filter: Discovery;
     "/v1/tribune/instances"                     CACHED  [ByName] filter: Discovery;
     "/v1/tribune/search"                        CACHED  [ByName] filter: Discovery;
+    "/v1/tribune/traffic"                       CACHED  [ByName] subject: Summary, filter: Discovery;
     "/v1/tribune/locks"                         CACHED  [ByName] filter: ByResource(Key);
     // Client addresses are as sensitive as node addresses.
     "/v1/tribune/clients"                       CACHED  [Needs(Node, Read)];
