@@ -115,7 +115,7 @@ fn instances(node: &NodeBody, services: BTreeMap<String, NodeService>, checks: &
     let instance = |service: NodeService| {
         let own = of_instances.iter().filter(|check| check.service_id == service.id);
         let checks = of_node.iter().chain(own).map(|check| (*check).clone()).collect();
-        HealthEntry { node: node.clone(), service, checks }
+        HealthEntry { node: node.clone(), service, checks, traffic: None }
     };
     let mut instances: Vec<_> = services.into_values().map(instance).collect();
     instances.sort_by_key(|instance| std::cmp::Reverse(instance.condition()));

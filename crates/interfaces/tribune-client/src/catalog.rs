@@ -14,6 +14,19 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
+/// A datacenter that runs a service.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RunningDatacenter {
+    /// Its name.
+    pub datacenter: String,
+}
+
+/// Lists the datacenters in which the token sees instances of a service. Cannot be watched.
+pub fn service_datacenters(name: &str) -> ApiQuery<Vec<RunningDatacenter>> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "services", name, "datacenters"]))
+}
+
 /// Lists all known datacenters, nearest first. Cannot be watched.
 pub fn datacenters() -> ApiQuery<Vec<String>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "datacenters"]))

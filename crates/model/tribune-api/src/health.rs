@@ -14,6 +14,7 @@ use tribune_core::locality::{instance_zone, node_zone};
 use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, or_default};
 use crate::render::{CheckDefinitionJson, SecretVisibility, SparseMapWriter};
+use crate::traffic::ListedShare;
 
 pub use tribune_core::instance_rank::DEFAULT_PRIORITY;
 
@@ -69,6 +70,8 @@ pub struct HealthEntry {
     /// Checks of the node and of the instance.
     #[serde(deserialize_with = "or_default")]
     pub checks: Vec<HealthCheck>,
+    /// Its part in the traffic rule of its service, if there is one and the request had `?traffic`.
+    pub traffic: Option<ListedShare>,
 }
 
 impl HealthEntry {

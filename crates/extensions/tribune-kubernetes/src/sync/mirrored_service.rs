@@ -82,7 +82,7 @@ impl MirroredService {
         self.is_partial
     }
 
-    fn add_instance(&mut self, HealthEntry { node, service, checks }: &HealthEntry) {
+    fn add_instance(&mut self, HealthEntry { node, service, checks, .. }: &HealthEntry) {
         let address = if service.address.is_empty() { &node.address } else { &service.address };
         let named = service.ports.iter().filter_map(|it| Some((to_label(&it.name)?, i32::from(it.port))));
         let mut ports: BTreeMap<_, _> = named.collect();

@@ -3,6 +3,7 @@
 use tribune_api::ApiError;
 use tribune_api::filter_fields::compile_filter;
 use tribune_api::read_scope::HIDDEN_SERVICE_PARAMETER;
+use tribune_api::traffic::{ShareMarker, TRAFFIC_PARAMETER};
 use tribune_core::coordinate::sort_by_distance;
 use tribune_core::filter::{Filter, Filterable};
 use tribune_core::prepared_query::NEAR_AGENT;
@@ -27,6 +28,8 @@ pub(crate) struct ListSelection {
     near: Option<FoldedName>,
     /// Selects a service's proxies and its mesh-native instances.
     in_mesh: bool,
+    /// Each instance is listed with its part in the traffic rule.
+    has_shares: bool,
 }
 
 /// A filter expression compiled for entries of one type; without an expression it matches everything.
@@ -71,6 +74,17 @@ impl ListSelection {
         self
     }
 
+    /// Adds `?traffic`, for lists of instances with their checks.
+    pub(crate) fn with_shares(mut self, read: &DatacenterRead) -> Self {
+        self.has_shares = read.query.has_flag(TRAFFIC_PARAMETER);
+        self
+    }
+
+    /// Returns what adds the traffic rule of a service to its entries, if that was requested.
+    pub(crate) fn share_marker<'a>(&self, view: View<'a>, name: &FoldedName) -> ShareMarker<'a> {
+        ShareMarker::new(view, name.as_str(), self.has_shares)
+    }
+
     /// Returns the selected instances of a service.
     pub(crate) fn instances_of<'a>(
         &'a self,
@@ -108,6 +122,9 @@ impl ListSelection {
         let mut query = CacheableQuery { reads_only_catalog: true, ..CacheableQuery::new(route, subject, topic) };
         if self.passing {
             query.add_parameter("passing", "");
+        }
+        if self.has_shares {
+            query.add_parameter(TRAFFIC_PARAMETER, "");
         }
         for tag in &self.tags {
             query.add_parameter("tag", tag);

@@ -252,8 +252,13 @@ impl InstanceListing {
                 instances.collect()
             };
             let addresses = self.addresses.translation_for(&part.datacenter);
-            let all = instances.into_iter().map(|instance| to_entry(instance, part.datacenter.as_str(), addresses));
-            entries.extend(all.filter(|entry| filter.matches(entry)));
+            let marker = self.selection.share_marker(view, &self.service);
+            for instance in instances {
+                let entry = to_entry(instance, part.datacenter.as_str(), addresses);
+                if filter.matches(&entry) {
+                    entries.push(marker.mark(instance, entry));
+                }
+            }
         }
         json::list_to_vec(entries, self.layout)
     }

@@ -39,7 +39,7 @@ fn respond_with_health(
     in_mesh: bool,
 ) -> Result<BoxFuture<'_, Result<Response, Error>>, Error> {
     let selection = ListSelection::new(read).with_tags(read).with_passing(read)?.with_near(read);
-    let selection = selection.with_mesh(in_mesh);
+    let selection = selection.with_mesh(in_mesh).with_shares(read);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
     let mut query = selection.to_service_query(read, route, &name);
@@ -59,10 +59,9 @@ fn respond_with_health(
         let entries =
             selection.instances_of(view, &name).map(|instance| HealthEntryJson { instance, datacenter, addresses });
         let kept = entries.filter(|entry| filter.matches(entry));
-        json::list_to_vec(
-            selection.sort_nearest_first(view, kept, |entry| entry.instance.node.value.name.folded()),
-            layout,
-        )
+        let sorted = selection.sort_nearest_first(view, kept, |entry| entry.instance.node.value.name.folded());
+        let marker = selection.share_marker(view, &name);
+        json::list_to_vec(sorted.into_iter().map(|entry| marker.mark(entry.instance, entry)), layout)
     }))
 }
 

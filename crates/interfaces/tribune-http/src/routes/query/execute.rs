@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tribune_api::peering::set_peer_name;
 use tribune_api::prepared_query::{QueryDnsOptions, QueryExecuteResponse};
 use tribune_api::render::HealthEntryJson;
+use tribune_api::traffic::{ShareMarker, TRAFFIC_PARAMETER};
 use tribune_api::{AddressTranslation, ApiError, Layout, headers, json};
 use tribune_core::acl::TokenSecret;
 use tribune_core::prepared_query::{
@@ -38,6 +39,8 @@ pub(super) struct QueryRendering {
     addresses: AddressTranslation,
     /// The caller, if it may be shown the secrets of checks. Never the query's own token, with which anyone can run it.
     secret_reader: Option<Authority>,
+    /// Whether each instance is listed with its part in the traffic rule.
+    pub(super) has_shares: bool,
 }
 
 impl QueryRendering {
@@ -53,7 +56,9 @@ impl QueryRendering {
         let near = read.query.get_non_empty("near").unwrap_or(&query.service.near);
         let origin = QueryOrigin { node, client: client_address(call) };
         let near = NearNode::resolve(records.state.view(&records.authority), near, &origin);
-        Self { records, criteria: query.service.clone(), near, addresses, secret_reader: None }
+        // As in DNS, a query that selects by tag is not steered.
+        let has_shares = read.query.has_flag(TRAFFIC_PARAMETER) && query.service.tags.is_empty();
+        Self { records, criteria: query.service.clone(), near, addresses, secret_reader: None, has_shares }
     }
 
     /// Returns the node by whose distance the instances are sorted.
@@ -68,8 +73,9 @@ impl QueryRendering {
         let instances = keep_best(selected, &self.criteria, limit).into_iter();
         let datacenter = self.records.datacenter.as_str();
         let addresses = self.addresses;
+        let marker = ShareMarker::new(view, &self.criteria.service, self.has_shares);
         json::list_to_vec(
-            instances.map(|instance| HealthEntryJson { instance, datacenter, addresses }),
+            instances.map(|instance| marker.mark(instance, HealthEntryJson { instance, datacenter, addresses })),
             Layout::Compact,
         )
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use axum::response::Response;
 use tribune_api::json;
 use tribune_api::prepared_query::QueryExecuteResponse;
+use tribune_api::traffic::TRAFFIC_PARAMETER;
 use tribune_core::lookup::LookupPlan;
 use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State, Topic};
@@ -108,6 +109,9 @@ async fn fail_over(
     let criteria = serde_json::to_string(&query.service).map_err(serialization_error)?;
     let mut cached = CacheableQuery::new("/v1/query/failover", &criteria, Topic::Service(plan.service.clone()));
     cached.add_parameter("near", rendering.near_node().map_or("", FoldedName::as_str));
+    if rendering.has_shares {
+        cached.add_parameter(TRAFFIC_PARAMETER, "");
+    }
     policy.complete_query(&mut cached);
     let unshuffled = rendering.clone();
     let render = move |_: &[FoundRecords], _: &AtomicBool| unshuffled.render(0, usize::MAX);

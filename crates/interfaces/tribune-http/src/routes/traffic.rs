@@ -1,0 +1,51 @@
+//! Handler for `/v1/tribune/traffic`: the wanted and the effective shares of traffic rules. The rules themselves are
+//! configuration entries.
+
+use axum::Router;
+use axum::response::Response;
+use tribune_api::json;
+use tribune_api::traffic::TrafficRuleBody;
+use tribune_core::acl::{Access, Resource};
+use tribune_core::state::View;
+use tribune_core::{FoldedName, Topic};
+
+use crate::error::Error;
+use crate::extract::Guarded;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::routing::get;
+use crate::server_context::ServerContext;
+
+const ROUTE: &str = "/v1/tribune/traffic";
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route(ROUTE, get(list_rules))
+}
+
+/// Lists all rules, or with `?service` at most one.
+async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {
+    let service = read.query.get_non_empty("service").map(str::to_owned);
+    let mut query = match &service {
+        Some(name) => {
+            let query = CacheableQuery::new(ROUTE, name, Topic::Service(FoldedName::new(name)));
+            query.needing(Resource::Service, name, Access::Read)
+        }
+        None => CacheableQuery::new(ROUTE, "", Topic::Catalog),
+    };
+    query.topics.add_topic(Topic::Traffic);
+    let only_passing = read.query.parse_switch("passing")?;
+    if only_passing {
+        query.add_parameter("passing", "");
+    }
+
+    let datacenter = read.dc.config.name.clone();
+    let render = move |view: View<'_>, layout| {
+        let datacenter = datacenter.as_str();
+        let rules = match &service {
+            Some(name) => Vec::from_iter(TrafficRuleBody::of_service(view, datacenter, name, only_passing)),
+            None => TrafficRuleBody::list(view, datacenter, only_passing),
+        };
+        json::list_to_vec(rules, layout)
+    };
+    read.respond(query, render).await
+}
