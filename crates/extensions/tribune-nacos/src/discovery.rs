@@ -9,6 +9,7 @@ use tribune_api::health::HealthEntry;
 use tribune_api::in_process::ApiResponse;
 use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::traffic::TRAFFIC_PARAMETER;
 use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::{Authority, FoldedName};
 
@@ -98,15 +99,17 @@ async fn request_instances(
         format!("&index={}{}", after.index, if after.depends_on_time { "&wait=5s" } else { "" })
     });
 
+    // The rule comes with the instances, so that one blocking query follows both.
+    let instances = |service: &FoldedName| format!("{}?{TRAFFIC_PARAMETER}", health_path(service.as_str()));
     let target = match source {
-        ServiceSource::Local(service) if after.is_none() => {
-            return api.get_latest(&health_path(service.as_str()), token).await;
-        }
-        ServiceSource::Local(service) => format!("{}?stale{blocking}", health_path(service.as_str())),
+        ServiceSource::Local(service) if after.is_none() => return api.get_latest(&instances(service), token).await,
+        ServiceSource::Local(service) => format!("{}&stale{blocking}", instances(service)),
         ServiceSource::Remote { service, datacenter } => {
-            format!("{}?dc={}&cached{blocking}", health_path(service.as_str()), PercentEncoded(datacenter.as_str()))
+            format!("{}&dc={}&cached{blocking}", instances(service), PercentEncoded(datacenter.as_str()))
         }
-        ServiceSource::PreparedQuery(query) => format!("/v1/query/{}/execute?stale", PercentEncoded(query.as_str())),
+        ServiceSource::PreparedQuery(query) => {
+            format!("/v1/query/{}/execute?stale&{TRAFFIC_PARAMETER}", PercentEncoded(query.as_str()))
+        }
     };
     api.get_for_subscribers(&target, token).await
 }

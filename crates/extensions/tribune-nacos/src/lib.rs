@@ -18,6 +18,7 @@ mod claims;
 mod instance;
 mod operator;
 mod service_info;
+mod steering;
 
 mod agent_api;
 mod host;

@@ -1,5 +1,6 @@
 //! Catalog instances as Nacos clients see them: the `serviceInfo` object and its hosts.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use tribune_api::health::{HealthCheck, HealthEntry};
+use tribune_api::traffic::ListedShare;
 use tribune_core::HealthStatus;
 use tribune_core::check::SERVICE_MAINTENANCE_PREFIX;
 use tribune_core::ephemeral::{DEPARTED_KEY, ENABLED_KEY, EPHEMERAL_KEY, OPERATOR_KEY, is_agent_check};
@@ -18,6 +20,7 @@ use crate::instance::{
 };
 use crate::names::{DEFAULT_CLUSTER, NacosService, ServiceSource, check_name, or_default};
 use crate::operator::{OperatorRank, OperatorValues};
+use crate::steering::{STEERED_KEY, SteeredHost, steered_weights, steering_note};
 
 /// How far timestamps may run ahead of the clock to stay distinct. After a failover, a client discards the new
 /// agent's lists until that agent's clock has passed its last timestamp.
@@ -29,12 +32,15 @@ pub(crate) struct HostList {
     hosts: Vec<ListedHost>,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ListedHost {
     /// The application's own ID, if it has one.
     #[serde(skip)]
     instance_id: Option<String>,
+    /// Its part in the traffic rule of the service, if that has one.
+    #[serde(skip)]
+    share: Option<ListedShare>,
     ip: String,
     port: u16,
     weight: f64,
@@ -52,7 +58,7 @@ pub(crate) struct NamedHost<'a> {
     instance_id: String,
     service_name: &'a str,
     #[serde(flatten)]
-    host: &'a ListedHost,
+    host: Cow<'a, ListedHost>,
 }
 
 /// The part of a service that a client asks for.
@@ -126,7 +132,7 @@ impl HostList {
         Self { hosts: best.values().map(HostCandidate::to_host).collect() }
     }
 
-    /// Returns the host with the address, port and cluster of `wanted`, even if it is disabled.
+    /// Returns the host with the address, port and cluster of `wanted`, even if it is disabled, and as it is registered.
     pub(crate) fn find<'a>(&'a self, wanted: &NacosInstance, selection: &'a HostSelection) -> Option<NamedHost<'a>> {
         let mut hosts = self.hosts.iter().filter(|host| host.healthy || !selection.healthy_only);
         let host = hosts.find(|host| wanted.is_at(&host.ip, host.port) && host.cluster_name == wanted.cluster())?;
@@ -157,7 +163,9 @@ impl HostList {
         let is_in_cluster =
             |host: &ListedHost| clusters.is_empty() || clusters.split(',').any(|it| it == host.cluster_name);
         let hosts = self.hosts.iter().filter(|host| is_in_cluster(host) && (host.healthy || !healthy_only));
-        let hosts = hosts.filter(|host| host.enabled).map(|host| host.named(grouped_name));
+        let mut hosts: Vec<_> = hosts.filter(|host| host.enabled).map(|host| host.named(grouped_name)).collect();
+        // After the selection, so that a client that asks for the cluster of a standby can use it.
+        apply_traffic_rule(&mut hosts);
 
         ServiceInfo {
             name,
@@ -169,8 +177,31 @@ impl HostList {
             all_ips: false,
             reach_protection_threshold: false,
             valid: true,
-            hosts: hosts.collect(),
+            hosts,
         }
+    }
+}
+
+/// Gives the hosts that can take traffic the weights that their rule asks for, if they have one.
+fn apply_traffic_rule(hosts: &mut [NamedHost<'_>]) {
+    let mut positions = Vec::new();
+    let mut usable = Vec::new();
+    for (position, NamedHost { host, .. }) in hosts.iter().enumerate() {
+        if let Some(share) = &host.share
+            && host.healthy
+            && host.weight > 0.0
+        {
+            positions.push(position);
+            usable.push(SteeredHost { share, weight: host.weight });
+        }
+    }
+    if usable.is_empty() {
+        return;
+    }
+    for (position, weight) in positions.into_iter().zip(steered_weights(&usable)) {
+        let host = hosts[position].host.to_mut();
+        host.metadata.insert(STEERED_KEY.to_owned(), steering_note(host.weight, weight));
+        host.weight = weight;
     }
 }
 
@@ -180,7 +211,7 @@ impl ListedHost {
         NamedHost {
             instance_id: self.instance_id.clone().unwrap_or_else(generated),
             service_name: grouped_name,
-            host: self,
+            host: Cow::Borrowed(self),
         }
     }
 }
@@ -235,6 +266,7 @@ impl<'a> HostCandidate<'a> {
         metadata.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
         ListedHost {
             instance_id: self.entry.service.meta.get(INSTANCE_ID_KEY).cloned(),
+            share: self.entry.traffic.clone(),
             ip: or_default(self.meta(IP_KEY), ip).to_owned(),
             port,
             weight: self.weight(),
@@ -318,6 +350,19 @@ mod tests {
         let ephemeral = json!({"nacos-ephemeral": "true"});
         let entries = [entry("a", ephemeral.clone(), &[]), entry("b", ephemeral, &["_service_maintenance:web"])];
         assert_eq!(health(&entries), [false]);
+    }
+
+    #[test]
+    fn a_rule_steers_the_usable_hosts_of_a_selection() {
+        let tagged = |cluster: &str, share, critical: &[&str]| HealthEntry {
+            traffic: Some(ListedShare { tag: cluster.into(), share }),
+            ..entry("n", json!({"nacos-cluster": cluster}), critical)
+        };
+        let entries = [tagged("a", 30, &[]), tagged("b", 10, &[]), tagged("c", 60, &["x"]), tagged("d", 0, &[])];
+        let weights =
+            |clusters| list(&entries, clusters, true).iter().map(|it| it["weight"].clone()).collect::<Value>();
+        assert_eq!(weights(""), json!([7500.0, 2500.0, 0.0]));
+        assert_eq!(weights("d"), json!([10_000.0]));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::config_listeners::{ConfigListeners, limit_entries};
 use crate::configs::ConfigPublication;
 use crate::discovery::{list_services, refuse_selector};
 use crate::error::{Error, count_request};
+use crate::instance::NacosInstance;
 use crate::json::{decode_bounded, decode_flat};
 use crate::names::{ConfigName, ServiceGroup};
 use crate::registry::InstanceAction;
@@ -126,7 +127,7 @@ impl UnaryCall<'_> {
 
     async fn change_instance(&self, ephemeral: Option<bool>) -> Result<Payload, Error> {
         let InstanceFields { operation, instance, .. } = decode_bounded("the request", &self.json)?;
-        let mut instance = instance.ok_or_else(|| Error::missing("instance"))?;
+        let mut instance = instance.ok_or_else(|| Error::missing("instance"))?.without_steering();
         instance.ephemeral = ephemeral.or(instance.ephemeral);
 
         let registry = &self.server.registry;
@@ -151,6 +152,7 @@ impl UnaryCall<'_> {
         }
         let service = self.fields::<ServiceFields>()?.service()?;
         let instances = instances.ok_or_else(|| Error::missing("instances"))?;
+        let instances: Vec<_> = instances.into_iter().map(NacosInstance::without_steering).collect();
         self.server.registry.register_on_connection(&self.caller, &service, &instances).await?;
         Ok(self.success(json!({"type": operation})))
     }

@@ -119,7 +119,7 @@ impl NamingRequest<'_> {
                 let port = port.or(named.port);
                 let cluster_name = cluster.filter(|name| !name.is_empty()).or(named.cluster_name);
                 let instance = NacosInstance { ip, port, cluster_name, weight, metadata, ..NacosInstance::default() };
-                (InstanceAction::HeartbeatOrRegister, instance)
+                (InstanceAction::HeartbeatOrRegister, instance.without_steering())
             }
             None => (InstanceAction::Heartbeat, NacosInstance { ephemeral: None, ..self.instance()? }),
         };
@@ -166,7 +166,12 @@ impl NamingRequest<'_> {
         let (ip, port) = update.address()?;
         let kind = if update.is_ephemeral() { "ephemeral" } else { "persist" };
         let name = format!("{ip}:{port}:localhost:{}:{kind}", update.cluster());
-        match self.server.registry.change(self.caller, InstanceAction::Update(edit), service, update).await {
+        match self
+            .server
+            .registry
+            .change(self.caller, InstanceAction::Update(edit), service, update.without_steering())
+            .await
+        {
             Err(Error::NotFound(_)) => Ok(None),
             result => result.map(|()| Some(name)),
         }
@@ -226,7 +231,7 @@ impl NamingRequest<'_> {
 
     fn instance(&self) -> Result<NacosInstance, Error> {
         let parameters = self.parameters;
-        Ok(NacosInstance {
+        let instance = NacosInstance {
             instance_id: None,
             ip: parameters.get("ip").map(str::to_owned),
             port: parameters.parse("port")?,
@@ -236,7 +241,8 @@ impl NamingRequest<'_> {
             enabled: parameters.parse("enabled")?.or(parameters.parse("enable")?),
             ephemeral: parameters.parse("ephemeral")?,
             metadata: self.metadata()?,
-        })
+        };
+        Ok(instance.without_steering())
     }
 
     /// Parses `metadata`: a JSON object, whose numbers and booleans count as text, or `k=v,k2=v2`.
