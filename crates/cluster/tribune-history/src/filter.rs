@@ -16,7 +16,7 @@ pub struct HistoryFilter {
     pub nodes: Vec<FoldedName>,
     /// Whether to omit the changes of instances and of their checks.
     pub omits_services: bool,
-    /// Only changes to this service's instances or checks.
+    /// Only changes to this service's instances, checks or traffic rule.
     pub service: Option<FoldedName>,
     /// Only changes to these keys.
     pub key: Option<KeySelection>,

@@ -206,7 +206,7 @@ impl PastChangeBody {
     /// Builds the API representation of a change.
     pub fn new(cursor: String, index: Index, time: Timestamp, change: &Change) -> Self {
         let node = change.node().map(ToString::to_string);
-        let service = change.service().map(ToString::to_string);
+        let service = change.service().as_ref().map(ToString::to_string);
         let key = change.key().map(ToString::to_string);
         let base = Self {
             cursor,

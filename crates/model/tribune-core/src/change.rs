@@ -12,6 +12,7 @@ use smol_str::SmolStr;
 
 use crate::acl::{Access, AclId, Resource};
 use crate::authority::Authority;
+use crate::config_entry::ConfigKind;
 use crate::ids::{CheckId, DatacenterName, InstanceId, NodeName, ServiceName};
 use crate::kv::{KvKey, KvValue};
 use crate::model::HealthStatus;
@@ -127,9 +128,9 @@ pub enum Change {
         /// The previous definition, or `None` if the object is new.
         previous: Option<ChangedValue>,
     },
-    /// A setting that directs traffic between datacenters was added, changed or removed.
+    /// A setting that directs traffic was added, changed or removed.
     Config {
-        /// The kind of setting: `sameness-group`, `exported-services` or `restriction`.
+        /// The kind of setting: that of a configuration entry, `restriction` or `drain`.
         object: SmolStr,
         /// The name of the entry, or the restricted pattern.
         name: SmolStr,
@@ -370,10 +371,13 @@ impl Change {
     }
 
     /// Returns the affected service, if any.
-    pub fn service(&self) -> Option<&ServiceName> {
+    pub fn service(&self) -> Option<ServiceName> {
         match self {
-            Self::Instance { service, .. } => Some(service),
-            Self::Check { owner, .. } => owner.as_ref().map(|(_, service)| service),
+            Self::Instance { service, .. } => Some(service.clone()),
+            Self::Check { owner, .. } => owner.as_ref().map(|(_, service)| service.clone()),
+            Self::Config { object, name, .. } if object == ConfigKind::ServiceTraffic.as_str() => {
+                ServiceName::new(name.as_str()).ok()
+            }
             Self::Node { .. }
             | Self::Key { .. }
             | Self::Session { .. }
@@ -415,12 +419,15 @@ impl Change {
                 authority.allows(Resource::Acl, "", Access::Read)
                     && authority.allows(Resource::Key, keys.as_str(), Access::Read)
             }
-            Self::Config { .. } => {
-                [Resource::Operator, Resource::Mesh].into_iter().all(|it| authority.allows(it, "", Access::Read))
-            }
+            Self::Config { .. } => match self.service() {
+                Some(service) => authority.may_read_service(&service),
+                None => {
+                    [Resource::Operator, Resource::Mesh].into_iter().all(|it| authority.allows(it, "", Access::Read))
+                }
+            },
             Self::Node { node, .. } | Self::Instance { node, .. } | Self::Check { node, .. } => {
                 authority.may_read_node(node)
-                    && self.service().is_none_or(|service| authority.may_read_service(service))
+                    && self.service().is_none_or(|service| authority.may_read_service(&service))
             }
         }
     }
@@ -463,6 +470,12 @@ mod tests {
         assert!(check.is_visible_to(&may_read(&[(Resource::Node, "n"), (Resource::Service, "web")])));
         assert!(!check.is_visible_to(&may_read(&[(Resource::Node, "n"), (Resource::Service, "api")])));
         assert!(!check.is_visible_to(&may_read(&[(Resource::Service, "web")])));
+
+        let what = RecordChange::Added;
+        let rule =
+            Change::Config { object: "service-traffic".into(), name: "web".into(), what, value: None, previous: None };
+        assert!(rule.is_visible_to(&may_read(&[(Resource::Service, "web")])));
+        assert!(!rule.is_visible_to(&may_read(&[(Resource::Operator, ""), (Resource::Mesh, "")])));
 
         let id = SessionId::new("c0477fcc-d9d7-9872-067c-d1cbf7cf237c").unwrap();
         let session = Change::Session { session: id, name: "".into(), node, ended: None };

@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct HistoryArguments {
     #[command(subcommand)]
     command: Option<HistoryCommand>,
-    /// Shows only instances of this service and their checks.
+    /// Shows only the instances, checks and traffic rule of this service.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     /// Shows only changes on this node.

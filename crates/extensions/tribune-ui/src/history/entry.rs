@@ -8,6 +8,7 @@ use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind, WithheldReason};
 use tribune_api::invitation::describe_invitation_change;
+use tribune_api::traffic::describe_rule_change;
 
 use crate::components::{Condition, shortened};
 use crate::difference::difference;
@@ -178,6 +179,9 @@ impl ChangeEntry {
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
             PastChangeKind::Acl if self.object == "invitation" => self.invitation_sentence(),
+            PastChangeKind::Config if let Some(shares) = self.changed_shares() => html! {
+                "Traffic rule of " a href=(request.link(&["services", &self.service])) { (self.service) } ": " code { (shares) }
+            },
             PastChangeKind::Acl | PastChangeKind::Config => self.object_sentence(request),
             PastChangeKind::Purge => html! { (self.label()) },
             PastChangeKind::Leader if self.node.is_empty() => html! { "A leader was elected" },
@@ -212,6 +216,9 @@ impl ChangeEntry {
             PastChangeKind::Instance => format!("{} {}", self.service_id, verb(&self.what)),
             PastChangeKind::Node => format!("Node {} {}", self.node, verb(&self.what)),
             PastChangeKind::Key => format!("Key {} was {}", self.key, self.action()),
+            PastChangeKind::Config if let Some(shares) = self.changed_shares() => {
+                format!("Traffic rule of {}: {shares}", self.service)
+            }
             PastChangeKind::Acl | PastChangeKind::Config => {
                 format!("The {} {} was {}", self.object, self.object_name, self.action())
             }
@@ -224,6 +231,11 @@ impl ChangeEntry {
                 format!("A change of kind {}", self.kind)
             }
         }
+    }
+
+    /// Returns the old and the new shares, if a traffic rule has changed.
+    fn changed_shares(&self) -> Option<String> {
+        describe_rule_change(&self.object, self.previous.as_deref(), self.value.as_deref())
     }
 
     fn invitation_sentence(&self) -> Html {

@@ -84,7 +84,7 @@ impl<'a> FailureStart<'a> {
             }
             Self::LastRemoval => {
                 // Removing a node removes its instances without a record of their own.
-                let last = changes.iter().find(|it| !it.service.is_empty())?;
+                let last = changes.iter().find(|it| !it.service_id.is_empty())?;
                 let is_removal = |it: &&ChangeEntry| {
                     it.what == ChangeAction::Removed && it.check_id.is_empty() && it.node == last.node
                 };

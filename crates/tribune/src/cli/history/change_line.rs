@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::invitation::describe_invitation_change;
+use tribune_api::traffic::describe_rule_change;
 use tribune_client::history::{AuthorBody, PastChangeBody, PastChangeKind};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -122,8 +123,12 @@ impl ChangePrinter {
                 let described = change.value.as_deref().and_then(describe_invitation_change);
                 printable(described.as_deref().unwrap_or(&action))
             }
+            PastChangeKind::Config => {
+                let shares =
+                    describe_rule_change(&text(&change.object), change.previous.as_deref(), change.value.as_deref());
+                shares.map_or(action, |shares| replace_controls(&shares))
+            }
             PastChangeKind::Acl
-            | PastChangeKind::Config
             | PastChangeKind::Purge
             | PastChangeKind::Datacenter
             | PastChangeKind::Unknown
