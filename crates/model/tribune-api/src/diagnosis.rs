@@ -30,6 +30,7 @@ pub use idle_consul::IdleConsulStatus;
 pub use problem::{Problem, ProblemKind, ProblemSeverity};
 pub use quota_status::QuotaStatus;
 pub use responses::StatusResponses;
+pub(crate) use responses::is_alive;
 pub use rules::{DISK_HUNG_MS, LEASE_IDLE_SECONDS_MAX, RUN_BACKUP_JOB, diagnose, diagnose_each_subject};
 pub(crate) use wording::format_time;
 pub use wording::{format_age, list_names};

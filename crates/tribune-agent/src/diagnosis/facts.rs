@@ -15,6 +15,7 @@ use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
 use tribune_api::summary::ServiceSummary;
 use tribune_core::federation::ReferenceSearch;
+use tribune_api::traffic::TrafficRuleBody;
 use tribune_core::node_lease::leased_nodes;
 use tribune_core::state::{CheckClass, CheckView, NodeClass, ServiceOutline};
 use tribune_core::{Authority, DatacenterName, NodeName};
@@ -76,6 +77,7 @@ impl FactReader {
         responses.critical = Some(critical.map(describe_check).collect());
         responses.kept = Some(kept.map(describe_check).collect());
         responses.services = state.failing_outlines().iter().map(describe_service).collect();
+        responses.traffic_rules = TrafficRuleBody::list(view, own.as_str(), false);
         let Some(report) = report else { return responses };
 
         let gossip_key = self.server.gossip_key_stage();

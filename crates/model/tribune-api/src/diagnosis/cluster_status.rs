@@ -15,6 +15,7 @@ use crate::kv_replication::KvCopyBody;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AutopilotRole, GossipKeyStage, VitalsBody};
 use crate::takeover::TakeoverRoute;
+use crate::traffic::{TrafficRuleBody, UnsteeredAgents};
 
 /// The status of a datacenter, its view of the other datacenters, and its critical checks.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -47,6 +48,12 @@ pub struct ClusterStatus {
     /// The services that have a critical instance and no usable one. Instances in maintenance count as neither.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub down_services: Vec<String>,
+    /// The traffic rules that the token may read.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub traffic_rules: Vec<TrafficRuleBody>,
+    /// The agents and datacenters that would ignore a traffic rule.
+    #[serde(skip)]
+    pub unsteered: UnsteeredAgents,
     /// The nodes and instances in maintenance.
     pub maintenance: Vec<MaintenanceStatus>,
     /// Failed nodes that the mass-failure guard keeps in service.

@@ -72,6 +72,7 @@ const CRITICAL: StatusQuery = StatusQuery::new("health/state/critical", "the cri
 const KEPT: StatusQuery =
     StatusQuery::checks("health/state/passing", "the nodes kept after a mass failure", ("Type", KEPT_KIND));
 const SERVICES: StatusQuery = StatusQuery::new("tribune/services", "the services").stale().with(DIGEST_PARAMETER, "0");
+const TRAFFIC: StatusQuery = StatusQuery::new("tribune/traffic", "the traffic rules").stale();
 const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failures");
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
 const KV_REPLICATION: StatusQuery = StatusQuery::new("tribune/kv-replication", "the replicated keys");
@@ -115,7 +116,7 @@ impl StatusQuery {
 
     /// Returns whether the time for its response can grow with the catalog.
     pub fn reads_catalog(self) -> bool {
-        matches!(self, CRITICAL | KEPT | LIVENESS | SERVICES | SINCE | NODES)
+        matches!(self, CRITICAL | KEPT | LIVENESS | SERVICES | TRAFFIC | SINCE | NODES)
     }
 
     /// Returns the value of the `filter` parameter, if it has one.
@@ -145,6 +146,7 @@ impl StatusResponses {
         }
         // Consul has no such endpoint. Any other failure is reported for the critical checks.
         self.services = fetched.optional::<ServiceDigest>(SERVICES).unwrap_or_default().services;
+        self.traffic_rules = fetched.optional(TRAFFIC).unwrap_or_default();
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
         // A frozen copy is also among the findings.
@@ -187,7 +189,7 @@ impl StatusResponses {
     }
 
     async fn choose_queries(&self, source: &impl StatusSource) -> Vec<StatusQuery> {
-        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, SINCE, KV_REPLICATION];
+        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, TRAFFIC, SINCE, KV_REPLICATION];
         if self.has_leader {
             queries.extend([ACL_REPLICATION, LEASES, NODES]);
         }

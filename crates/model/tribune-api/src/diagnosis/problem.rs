@@ -152,6 +152,10 @@ pub enum ProblemKind {
     RecursionRefused,
     /// Services have instances, but none that is healthy.
     ServicesDown,
+    /// A traffic rule gives a share to a tag that has no healthy instance.
+    TrafficShareUnserved,
+    /// There are traffic rules, and agents of version 0.1, which ignore them.
+    TrafficRulesIgnored,
     /// The catalog has check definitions that nobody runs.
     ChecksNotRun,
     /// The leader does not reach the targets of external checks, whose instances stay in service.

@@ -28,6 +28,7 @@ use crate::operator::{AclReplicationBody, AutopilotRole, AutopilotServer, Autopi
 use crate::servers::ServerBody;
 use crate::state_size::StateSizeBody;
 use crate::summary::ServiceSummary;
+use crate::traffic::{TrafficRuleBody, UnsteeredAgents};
 
 /// The smallest number of servers that survives the loss of one.
 const FAULT_TOLERANT_SERVERS: usize = 3;
@@ -63,6 +64,8 @@ pub struct StatusResponses {
     pub critical: Option<Vec<HealthCheck>>,
     /// The numbers of instances of each service, or at least of those that are failing.
     pub services: Vec<ServiceSummary>,
+    /// The traffic rules.
+    pub traffic_rules: Vec<TrafficRuleBody>,
     /// The liveness checks that the mass-failure guard keeps passing.
     pub kept: Option<Vec<HealthCheck>>,
     /// The times at which checks entered their status.
@@ -125,6 +128,8 @@ impl From<StatusResponses> for ClusterStatus {
             expected_servers: expected_servers(&members),
             servers: statuses,
             quota: quota.map(|quota| QuotaStatus { contents: responses.state_size, ..quota }),
+            unsteered: UnsteeredAgents::find(&members, datacenters.as_deref().unwrap_or_default()),
+            traffic_rules: responses.traffic_rules,
             datacenters,
             federation_problems: federation_problems.unwrap_or_default(),
             maintenance: maintenance(&checks, &since),
@@ -223,7 +228,7 @@ fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
     member.tags.get(name).map(String::as_str)
 }
 
-fn is_alive(member: &MemberBody) -> bool {
+pub(crate) fn is_alive(member: &MemberBody) -> bool {
     member.status == MEMBER_ALIVE
 }
 

@@ -10,6 +10,7 @@ mod kv_replication;
 mod quota;
 mod rehearsal;
 mod shortage;
+mod traffic;
 mod zones;
 
 use std::cmp::Reverse;
@@ -105,6 +106,7 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
     diagnosis.check_reloads();
     diagnosis.check_leases();
     diagnosis.check_services();
+    diagnosis.check_traffic_rules();
     diagnosis.check_critical_checks();
     diagnosis.check_unreachable_nodes();
     diagnosis.check_queries();

@@ -82,6 +82,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     text.push_str(&takeover_lines(status));
     text.push_str(&alert_line(status));
     text.push_str(&protocol_lines(status, style));
+    text.push_str(&traffic_line(status));
     text.push_str(&external_check_lines(status));
     text.push_str(&critical_check_lines(&status.critical_checks, now, style));
     text.push_str(&maintenance_lines(&status.maintenance, now, style));
@@ -213,6 +214,13 @@ fn protocol_lines(status: &ClusterStatus, style: ReportStyle) -> String {
         text.push_str(&format!("\n{line}\n"));
     }
     text
+}
+
+fn traffic_line(status: &ClusterStatus) -> String {
+    match status.traffic_rules.len() {
+        0 => String::new(),
+        count => format!("\n  Traffic rules: {count}. To see them: {}tribune traffic\n", sudo_prefix()),
+    }
 }
 
 fn external_check_lines(status: &ClusterStatus) -> String {
