@@ -5,6 +5,7 @@ mod elsewhere;
 mod failure_start;
 mod instance_list;
 mod suspects;
+mod traffic;
 
 use std::collections::HashMap;
 
@@ -61,20 +62,24 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let instances = list.all();
 
     let federation = FederationState::load(request).await;
-    let (since, freshness) =
-        tokio::join!(FailingSince::load(&request.api), DataFreshness::of_page(request, &federation));
+    let (since, freshness, rule) = tokio::join!(
+        FailingSince::load(&request.api),
+        DataFreshness::of_page(request, &federation),
+        traffic::load_rule(request),
+    );
     let freshness = freshness.with_age(response.age);
     let failure = FailureStart::find(request, instances, &since).await;
     let (timeline, others, discovery, clients, may_write) = tokio::join!(
         StateTimeline::of_service(request, instances, failure.as_ref().and_then(FailureStart::time)),
         OtherDatacenters::load(request, &federation),
-        discovery::section(request, instances, freshness),
+        discovery::section(request, instances, freshness, rule.as_ref()),
         clients::section(request, name),
         request.api.may_write("service", name),
     );
     let changes = timeline.page.as_ref().map_or(&[][..], |page| &page.changes);
     // A service without instances is shown if it has a past or runs elsewhere: that is when users look for it.
-    if instances.is_empty() && changes.is_empty() && !others.may_have_instances() && request.known.is_none() {
+    let is_unheard_of = instances.is_empty() && changes.is_empty() && rule.is_none();
+    if is_unheard_of && !others.may_have_instances() && request.known.is_none() {
         let text = format!("datacenter {} has no instance of {name} visible to your token", request.api.datacenter);
         return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
     }
@@ -89,6 +94,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         (hidden.notice("instances", html! { "It needs " code { "node:read" } " on the nodes that run them." }))
         div.columns {
             div {
+                @if let Some(rule) = &rule { (traffic::section(request, rule, freshness)) }
                 @if !instances.is_empty() { (list.section(instance_table(request, &list, &since, may_write))) }
                 (timeline.section(request, instances, marked))
                 @if let Some(suspects) = &suspects { (suspects.section(request)) }

@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use maud::{Html, html};
 use tribune_api::health::HealthEntry;
 use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::traffic::TrafficRuleBody;
 
 use crate::components::{Condition, copyable, counted, panel, shell_word};
 use crate::freshness::DataFreshness;
@@ -36,8 +37,9 @@ pub(super) async fn section(
     request: &PageRequest,
     instances: &[HealthEntry],
     freshness: DataFreshness,
+    rule: Option<&TrafficRuleBody>,
 ) -> DiscoveryPart {
-    let DiscoveryPart { markup: dns, is_pending } = dns_part(request, instances, freshness).await;
+    let DiscoveryPart { markup: dns, is_pending } = dns_part(request, instances, freshness, rule).await;
     let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
 
     let body = html! {
@@ -65,7 +67,12 @@ pub(super) async fn section(
 }
 
 /// Renders the `dig` command with its answer, or why there is none.
-async fn dns_part(request: &PageRequest, instances: &[HealthEntry], freshness: DataFreshness) -> DiscoveryPart {
+async fn dns_part(
+    request: &PageRequest,
+    instances: &[HealthEntry],
+    freshness: DataFreshness,
+    rule: Option<&TrafficRuleBody>,
+) -> DiscoveryPart {
     let config = &request.site.config;
     let Some(dns) = &config.dns else {
         let reason = "This agent has no DNS port. Query one that has, or use HTTP.";
@@ -80,7 +87,7 @@ async fn dns_part(request: &PageRequest, instances: &[HealthEntry], freshness: D
 
     let server = local_destination(dns.address);
     let command = format!("dig @{} -p {} {} SRV", server.ip(), server.port(), shell_word(&escape_for_dig(&name)));
-    let answer = dns_answer::render(request, (dns.resolve)(&name), instances, freshness).await;
+    let answer = dns_answer::render(request, (dns.resolve)(&name), instances, freshness, rule).await;
     DiscoveryPart { markup: html! { (copyable(&command)) (answer.markup) }, is_pending: answer.is_pending }
 }
 

@@ -99,3 +99,18 @@ async fn a_name_is_never_an_option_of_dig() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[tokio::test]
+async fn a_traffic_rule_is_shown_with_its_effect_and_explains_only_its_own_records() {
+    const RULE: DiscoveryResponse = ("/v1/tribune/traffic?service=web", || {
+        json!([{"Service": "web", "Shares": [
+            {"Tag": "blue", "Share": 9, "WantedPercent": 90, "EffectivePercent": 100, "Healthy": 1, "Instances": 1},
+            {"Tag": "green", "Share": 1, "WantedPercent": 10, "EffectivePercent": 0, "Healthy": 0, "Instances": 1},
+        ]}])
+    });
+    let text = service_page(&[WEB, RULE, (DNS, || json!({"Nodes": ["n1"]}))], "web").await;
+    assert!(text.contains("blue takes over from green 90% 100% 1 of 1 green no healthy instance 10% 0%"), "{text}");
+    assert!(text.contains("The traffic rule blue=9 green=1 sets these weights"), "{text}");
+    let text = service_page(&[WEB, RULE, (DNS, || json!({"Nodes": ["n1"], "Source": "dc2"}))], "web").await;
+    assert!(text.contains("DNS fails over") && !text.contains("sets these weights"), "{text}");
+}

@@ -163,6 +163,7 @@ const HOSTILE_AGENT: StubResponses = &[
             "Instances": [{"Service": "x", "ServiceID": HOSTILE, "Node": HOSTILE, "Address": HOSTILE}]})
     }),
     ("/v1/tribune/servers", || json!({"Servers": [{"Name": HOSTILE, "Address": HOSTILE, "Version": HOSTILE}]})),
+    ("/v1/tribune/traffic", || json!([{"Service": HOSTILE, "Shares": [{"Tag": HOSTILE, "Share": 1}]}])),
     ("/v1/tribune/locks", || json!([{"Key": HOSTILE, "Session": HOSTILE}])),
     ("/v1/session/list", || json!([{"ID": HOSTILE, "Name": HOSTILE, "Node": HOSTILE, "TTL": HOSTILE}])),
     (

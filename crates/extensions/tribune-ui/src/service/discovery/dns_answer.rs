@@ -10,6 +10,7 @@ use http::StatusCode;
 use maud::{Html, html};
 use tokio::time::timeout;
 use tribune_api::health::HealthEntry;
+use tribune_api::traffic::TrafficRuleBody;
 
 use super::DiscoveryPart;
 use crate::agent_dns::{SrvAnswer, SrvAnswerRecord, SrvStatus};
@@ -47,6 +48,7 @@ pub(super) async fn render(
     lookup: BoxFuture<'static, Option<SrvAnswer>>,
     instances: &[HealthEntry],
     freshness: DataFreshness,
+    rule: Option<&TrafficRuleBody>,
 ) -> DiscoveryPart {
     let wait = if freshness == DataFreshness::NoServers { OUTAGE_ANSWER_WAIT } else { ANSWER_WAIT };
     let answer = match timeout(wait, lookup).await {
@@ -72,7 +74,8 @@ pub(super) async fn render(
         let text = "The answer is not shown, because your token sees none of the instances that it may be about.";
         return DiscoveryPart::settled(html! { p.remark { (text) } (visible.misreading()) });
     }
-    DiscoveryPart { markup: visible.render(freshness), is_pending: visible.lags_behind() }
+    let markup = html! { (visible.render(freshness)) @if let Some(rule) = rule { (visible.steering(rule)) } };
+    DiscoveryPart { markup, is_pending: visible.lags_behind() }
 }
 
 impl<'a> VisibleAnswer<'a> {
@@ -152,6 +155,20 @@ impl<'a> VisibleAnswer<'a> {
                 (self.origin(freshness))
             } @else if !self.has_hidden_records && let Some(reason) = self.reason_for_no_records() {
                 p.remark { (reason) }
+            }
+        }
+    }
+
+    /// Gives the traffic rule of the page's service as the reason for the records, if they are of its instances.
+    fn steering(&self, rule: &TrafficRuleBody) -> Html {
+        let records = &self.answer.records;
+        html! {
+            @if !records.is_empty() && !self.is_misread && self.failover.is_none() {
+                p.remark {
+                    "The traffic rule " code { (rule.describe_shares()) } " sets these weights. "
+                    @if records.iter().any(|record| record.weight == 0) { "Records with weight 0 get no traffic. " }
+                    "An address lookup returns the instances of one tag, drawn by its share."
+                }
             }
         }
     }
