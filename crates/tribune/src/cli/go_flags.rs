@@ -41,7 +41,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     let mut path = Vec::new();
     let mut wants_help = false;
     while command.has_subcommands() {
-        match words.next_if(|word| path.is_empty() || is_help(word) || !word.as_bytes().starts_with(b"-")) {
+        match words.next_if(|word| path.is_empty() || is_help(word) || is_meant_as_subcommand(command, word)) {
             Some(word) if is_help(&word) || word == "help" => wants_help = true,
             Some(word) if path.is_empty() && matches!(word.to_str(), Some("-v" | "-version" | "--version")) => {
                 return Ok(Invocation::Version);
@@ -69,6 +69,18 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     Ok(Invocation::Run(normalize(command, path, flags, data)))
 }
 
+/// Returns whether a word after a command is neither a flag nor one of its own arguments.
+fn is_meant_as_subcommand(command: &Command, word: &OsStr) -> bool {
+    if takes_arguments(command) {
+        return word == "help" || command.find_subcommand(word).is_some();
+    }
+    !word.as_bytes().starts_with(b"-")
+}
+
+fn takes_arguments(command: &Command) -> bool {
+    command.get_positionals().next().is_some()
+}
+
 /// Returns whether the positional arguments include -h, which is a request for help and not a value to store.
 fn has_trailing_help(command: &Command, data: &[OsString]) -> bool {
     !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word))
@@ -84,7 +96,9 @@ fn normalize(command: &Command, path: Vec<String>, flags: Vec<OsString>, mut dat
     let mut all: Vec<OsString> = path.into_iter().map(OsString::from).chain(flags).collect();
     if !data.is_empty() {
         // Leave an unknown subcommand to clap, which lists the valid ones.
-        all.extend((!command.has_subcommands()).then(|| OsString::from("--")));
+        if takes_arguments(command) || !command.has_subcommands() {
+            all.push("--".into());
+        }
         all.extend(data);
     }
     all
@@ -173,6 +187,12 @@ mod tests {
             Ok(other) => format!("{other:?}"),
             Err(error) => error.lines().next().unwrap_or_default().to_owned(),
         }
+    }
+
+    #[test]
+    fn a_command_can_have_both_subcommands_and_arguments() {
+        let outcomes = ["traffic web", "traffic set web a=-1", "traffic -- set", "traffic web -h"].map(outcome);
+        assert_eq!(outcomes, ["traffic -- web", "traffic set -- web a=-1", "traffic -- set", "Help([\"traffic\"])"]);
     }
 
     /// Each line was run against Consul 1.8.7 to confirm that it parses the same way.
