@@ -12,6 +12,7 @@
 //!    contend for never has two holders. Only a restore of the source may freeze a copy until a command releases it.
 //! 6. `db` has its primary in dc1 and a standby in dc2, and all sites prefer dc1. No reader gets the standby without one
 //!    of the reasons in `moves.rs`.
+//! 7. The truth of point 1 includes a traffic rule, which changes just before each event.
 //!
 //! A failure prints the seed and the story so far. The seed fixes the story but not the timing of the processes. To play
 //! it again: `TRIBUNE_TEST_SEED=N TRIBUNE_TEST_SEEDS=1 .ci/suite resilience new_stories`.
@@ -23,6 +24,7 @@ mod moves;
 mod oracle;
 pub(crate) mod outages;
 mod readers;
+mod releases;
 mod shared_keys;
 mod sites;
 mod wan_silence;

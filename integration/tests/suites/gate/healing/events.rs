@@ -41,6 +41,7 @@ const EVENTS: [FleetEvent; 12] = [
 pub(super) fn play_one(fleet: &mut Fleet, random: &mut StdRng) {
     let is_outage = fleet.shape == FleetShape::ThreeSites && random.random();
     let event = if is_outage { OUTAGES.choose(random) } else { EVENTS.choose(random) }.unwrap();
+    fleet.release_next_version();
     event(fleet, random.random_range(..HOSTS_PER_ROLE), random);
     fleet.wait_for_servers();
     if random.random() {

@@ -55,6 +55,8 @@ pub(crate) struct Fleet {
     pub(super) has_former_server: bool,
     /// The datacenter that an operator has drained, which `_all` leaves out.
     pub(crate) drained: Option<&'static str>,
+    /// The version of `shop` that its traffic rule prefers.
+    pub(super) release: usize,
     pub(super) shape: FleetShape,
     /// The only server of each other datacenter.
     pub(super) sites: Vec<Machine>,
@@ -118,6 +120,7 @@ impl Fleet {
             abandoned: Vec::new(),
             has_former_server: false,
             drained: None,
+            release: 0,
             shape,
             sites: Vec::new(),
             site_client: None,
@@ -141,6 +144,7 @@ impl Fleet {
         }
         let policy = json!({"Name": READER_POLICY, "Rules": READ_ALL});
         step("create a policy", || fleet.operator().ok("PUT", "/v1/acl/policy", &policy));
+        fleet.add_versions();
         fleet.workload.add_deployments(&fleet.service_token);
         fleet.workload.add_readers(&fleet.operator(), LOCAL_READERS, &LOCAL_LOOKUPS);
         match shape {
@@ -361,7 +365,9 @@ impl Fleet {
             let found: Vec<&str> = alive.filter_map(|check| check["Node"].as_str()).collect();
             ensure!(found == nodes, "{} lists {found:?} as alive instead of {nodes:?}", machine.name);
             self.check_view_of_sites(machine)?;
+            self.check_release(machine)?;
         }
+        self.sites.iter().chain(&self.site_client).try_for_each(|machine| self.check_release(machine))?;
         self.check_view_from_sites(&instances)
     }
 }
