@@ -5,13 +5,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
+use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::json;
+use tribune_integration::agent::Agent;
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{Backend, Client, Request, TestNode, eventually, free_port};
 
-use super::snippet::{Snippet, read_page};
+use super::snippet::Snippet;
 use crate::LIMIT;
 use crate::gate::clients::fleet::{Fleet, HEALTHY_COUNT};
 
@@ -33,13 +40,53 @@ fn haproxy_follows_100_instances_and_never_removes_a_healthy_one() {
 #[test]
 #[ignore = "needs a client; run .ci/suite docs"]
 fn the_canary_of_the_manual_gets_a_tenth_through_haproxy() {
-    let page = read_page("use/zones-standbys-and-weights.md");
-    let (_, section) = page.split_once("# Release a canary\n").unwrap();
-    let weight = Regex::new(r"passing = ([0-9]+)").unwrap();
-    let weights: Vec<u16> = weight.captures_iter(section).map(|found| found[1].parse().unwrap()).collect();
-    let [one, other, ..] = weights[..] else { panic!("the section sets only the weights {weights:?}") };
-    let percent = canary_percent(one.max(other), one.min(other));
-    assert!((9..=11).contains(&percent), "with the weights {weights:?}, the canary gets {percent}%");
+    let release = BlueGreenRelease::start(7, 2);
+    release.run_command_of_manual(0);
+    wait("HAProxy uses the canary", || release.expect_green(7..=13));
+    // Round robin is not random, so only its starting point varies.
+    for _ in 0..3 {
+        step("measure", || release.expect_green(7..=13));
+    }
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn a_switch_from_blue_to_green_under_load_fails_no_request() {
+    let mut release = BlueGreenRelease::start(3, 3);
+    let frontend = release.proxy.frontend;
+    let is_done = Arc::new(AtomicBool::new(false));
+    let start_client = |_| {
+        let is_done = is_done.clone();
+        thread::spawn(move || {
+            let mut served = BTreeSet::new();
+            while !is_done.load(Ordering::SeqCst) {
+                let response = Request::new("GET", "/").send(frontend).unwrap();
+                assert_eq!(response.status, 200, "{}", response.text());
+                served.insert(response.text());
+            }
+            served
+        })
+    };
+    let clients: Vec<_> = (0..4).map(start_client).collect();
+
+    step("blue has all traffic", || release.expect_green(0..=0));
+    release.run_command_of_manual(0);
+    wait("green is a canary", || release.expect_green(1..=50));
+    release.run_command_of_manual(1);
+    wait("green has all traffic", || release.expect_green(100..=100));
+    release.backends.retain(|backend| backend.name() == "green");
+    hold("blue can stop", 3, || release.expect_green(100..=100));
+
+    is_done.store(true, Ordering::SeqCst);
+    let served: BTreeSet<String> = clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
+    assert_eq!(Vec::from_iter(served), ["blue", "green"]);
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/suite docs"]
+fn registered_weights_in_multiples_of_256_keep_their_ratio() {
+    let percent = canary_percent(2304, 256);
+    assert!((9..=11).contains(&percent), "the canary gets {percent}%");
 }
 
 #[test]
@@ -69,6 +116,53 @@ fn canary_percent(stable_weight: u16, canary_weight: u16) -> usize {
     }
     let served = (0..100).map(|_| proxy.serving_backend().unwrap());
     served.filter(|backend| backend == "canary").count()
+}
+
+/// HAProxy in front of two versions of `web`. Each backend responds with its tag.
+struct BlueGreenRelease {
+    proxy: Haproxy,
+    backends: Vec<Backend>,
+    agent: Agent,
+    _node: TestNode,
+}
+
+impl BlueGreenRelease {
+    /// Starts this many instances of each version, with green as the standby.
+    fn start(blue: usize, green: usize) -> Self {
+        let node = TestNode::start().unwrap();
+        let agent = Agent::at("agent", node.http(), node.dns(), None);
+        step("set the rule", || agent.run("traffic set web blue=100 green=0"));
+        let mut backends = Vec::new();
+        for tag in [vec!["blue"; blue], vec!["green"; green]].concat() {
+            let backend = Backend::start(tag, Ipv4Addr::LOCALHOST).unwrap();
+            let address = backend.address();
+            let id = address.port().to_string();
+            let service =
+                json!({"ID": id, "Name": "web", "Tags": [tag], "Address": address.ip(), "Port": address.port()});
+            node.put("/v1/agent/service/register", &service).unwrap();
+            backends.push(backend);
+        }
+        let proxy = Haproxy::start(&Client::find("haproxy").unwrap(), &node, "service.consul", None);
+        let release = Self { proxy, backends, agent, _node: node };
+        wait("HAProxy serves blue", || release.expect_green(0..=0));
+        release
+    }
+
+    fn run_command_of_manual(&self, line: usize) {
+        let commands = Snippet::find("integrations/haproxy.md", "tribune traffic set");
+        let command = commands.text().lines().nth(line).unwrap();
+        step(command, || self.agent.run(command.trim_start_matches("tribune ")));
+    }
+
+    /// Sends 500 requests, of which all must succeed, and these percentages must reach green.
+    fn expect_green(&self, percent: RangeInclusive<usize>) -> Result<()> {
+        let mut green = 0;
+        for _ in 0..500 {
+            green += usize::from(self.proxy.serving_backend().context("a request has failed")? == "green");
+        }
+        ensure!((percent.start() * 5..=percent.end() * 5).contains(&green), "green got {green} of 500 requests");
+        Ok(())
+    }
 }
 
 struct Haproxy {

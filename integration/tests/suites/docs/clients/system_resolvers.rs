@@ -116,6 +116,40 @@ fn every_library_moves_from_its_zone_to_another_and_to_the_standby_and_back() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/suite docs"]
+fn a_canary_gets_a_tenth_through_glibc_although_that_prefers_its_address() {
+    /// With this many, 3% are more than five standard deviations.
+    const LOOKUPS: usize = 3000;
+    let network = Network::create(1).unwrap();
+    let host = &network.hosts()[0];
+    let configuration = json!({"ports": {"dns": 53}});
+    let node =
+        TestNode::start_with(NodeSettings { host: host.clone(), configuration, ..NodeSettings::default() }).unwrap();
+    let own = node.http().ip().to_string();
+    for (address, tag) in [(own.as_str(), "green"), ("192.0.2.1", "blue"), ("192.0.2.2", "blue")] {
+        let service = json!({"ID": address, "Name": "web", "Tags": [tag], "Address": address, "Port": 80});
+        node.put("/v1/agent/service/register", &service).unwrap();
+    }
+    fs::write(node.dir().join("resolv.conf"), format!("nameserver {own}\n")).unwrap();
+    let count_canary = |lookups: usize| {
+        let script = format!(
+            "mount --bind resolv.conf /etc/resolv.conf
+             for n in $(seq {lookups}); do getent ahosts web.service.consul; echo; done"
+        );
+        let mut shell = Command::new(&host.wrapper[0]);
+        let output =
+            shell.args(&host.wrapper[1..]).args(["sh", "-ec", &script]).current_dir(node.dir()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().split("\n\n").filter(|answer| answer.starts_with(&own)).count()
+    };
+    assert_eq!(count_canary(50), 50, "without a rule, glibc puts the host's own address first");
+
+    Agent::at("agent", node.http(), node.dns(), None).run("traffic set web blue=90 green=10").unwrap();
+    let count = count_canary(LOOKUPS);
+    assert!((LOOKUPS * 7 / 100..=LOOKUPS * 13 / 100).contains(&count), "the canary got {count} of {LOOKUPS}");
+}
+
+#[test]
 #[ignore = "needs root and dnsperf; run .ci/suite docs"]
 fn a_resolver_with_a_public_address_is_reported_until_it_is_trusted() {
     const RESOLVERS: [&str; 2] = ["203.0.113.254", "2001:db8::254"];
