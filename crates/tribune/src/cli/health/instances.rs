@@ -134,7 +134,7 @@ fn status_of(checks: &[HealthCheck]) -> &'static str {
 fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[String]) -> InstanceWithVerdict {
     let zone = entry.zone().map(str::to_owned);
     let priority = entry.priority();
-    let HealthEntry { node, service, checks } = entry;
+    let HealthEntry { node, service, checks, .. } = entry;
     let status = status_of(&checks);
     let since =
         |check: &HealthCheck| times.get(&(node.datacenter.clone(), node.node.clone(), check.check_id.clone())).copied();
