@@ -27,6 +27,9 @@ pub(super) struct TrafficArguments {
     /// Accepted only to explain the mistake.
     #[arg(hide = true)]
     surplus: Vec<String>,
+    /// Lets any server respond, without trying the leader first.
+    #[arg(long)]
+    stale: bool,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -91,7 +94,7 @@ struct SiteOutcomes<'a, T> {
 }
 
 pub(super) fn run(arguments: &TrafficArguments) -> CommandResult {
-    let TrafficArguments { command, service, surplus, format, scope } = arguments;
+    let TrafficArguments { command, service, surplus, stale, format, scope } = arguments;
     match command {
         Some(TrafficCommand::Set(TrafficSetArguments { service, shares, format, scope })) => {
             let entry = shares::parse_rule(service, shares)?;
@@ -106,7 +109,9 @@ pub(super) fn run(arguments: &TrafficArguments) -> CommandResult {
                 "Too many arguments: specify one service, or none to show all rules.\n\
                  To change a rule: tribune traffic set [FLAGS] SERVICE TAG=SHARE..., or tribune traffic remove SERVICE"
             ),
-            None => scope.run(async |client, sites| show::show(client, sites, service.as_deref(), format).await),
+            None => {
+                scope.run(async |client, sites| show::show(client, sites, service.as_deref(), *stale, format).await)
+            }
         },
     }
 }

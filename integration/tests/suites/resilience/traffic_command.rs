@@ -55,6 +55,13 @@ fn names_mistakes(sites: &ReleaseSites) {
     prints(operator, "status", 0, &["Warning: The traffic rule of web gives a share to gren"]);
     prints(&sites.deployer, "traffic set db blue=100", 1, &["Permission denied"]);
     prints(&sites.deployer, "traffic db", 1, &["Permission denied"]);
+    step("register", || operator.register("idle", "10.0.0.1"));
+    prints(operator, "traffic -stale idle", 0, &["idle has no traffic rule"]);
+    for server in 0..CLIENT {
+        let clients =
+            step("list the clients", || Agent::new(sites.federation.dc(0), server).get("/v1/tribune/clients"));
+        assert!(!clients.text().contains("idle"), "showing a rule counts as a lookup: {}", clients.text());
+    }
 
     let without_nodes =
         step("create a token", || operator.create_token("blind", r#"service "web" { policy = "read" }"#));

@@ -25,14 +25,15 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 /// Lists all rules, or with `?service` at most one.
 async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {
     let service = read.query.get_non_empty("service").map(str::to_owned);
-    let mut query = match &service {
-        Some(name) => {
-            let query = CacheableQuery::new(ROUTE, name, Topic::Service(FoldedName::new(name)));
-            query.needing(Resource::Service, name, Access::Read)
-        }
-        None => CacheableQuery::new(ROUTE, "", Topic::Catalog),
-    };
-    query.topics.add_topic(Topic::Traffic);
+    // With the service as its subject, the request would count as a lookup by one of its clients.
+    let mut query = CacheableQuery::new(ROUTE, service.as_deref().unwrap_or_default(), Topic::Traffic);
+    let mut instances = Topic::Catalog;
+    if let Some(name) = &service {
+        query = query.needing(Resource::Service, name, Access::Read);
+        instances = Topic::Service(FoldedName::new(name));
+    }
+    query.topics.add_topic(instances.clone());
+    query.covered_by = Some(instances);
     let only_passing = read.query.parse_switch("passing")?;
     if only_passing {
         query.add_parameter("passing", "");

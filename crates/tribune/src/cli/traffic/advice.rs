@@ -96,7 +96,8 @@ pub(super) async fn find_unsteered(client: &Client, sites: &[TrafficSite], rules
         if others.is_empty() {
             return None;
         }
-        let (service, others) = (&rule.service, list_names(others));
+        let service = &rule.service;
+        let others = list_names(others);
         Some(format!("{service} also runs in {others}. To steer those instances too, add -datacenter=_all."))
     };
     let (elsewhere, members, federation) =

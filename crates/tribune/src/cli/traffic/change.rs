@@ -59,7 +59,7 @@ async fn store_rule(client: &Client, site: &TrafficSite, service: &str, entry: &
         previous = serde_json::from_value(stored).ok();
     }
     client.put_config_entry(&entry, None, site.name()).await?;
-    let effect = read_rules(client, site, Some(service)).await.map(|response| response.value);
+    let effect = read_rules(client, site, Some(service), false).await.map(|response| response.value);
     Ok(StoredRule { previous, effect })
 }
 

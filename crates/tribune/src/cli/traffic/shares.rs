@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_would_not_do_what_it_seems_to_is_refused() {
+    fn invalid_and_misleading_shares_are_refused() {
         for (line, reason) in [
             ("web", "Give each tag a share"),
             ("blue=90 green=10", "service must come before"),

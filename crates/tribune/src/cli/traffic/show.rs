@@ -19,9 +19,10 @@ pub(super) async fn show(
     client: &Client,
     sites: &[TrafficSite],
     service: Option<&str>,
+    is_stale: bool,
     format: &OutputFormat,
 ) -> CommandResult {
-    let read = async |site: &TrafficSite| read_rules(client, site, service).await;
+    let read = async |site: &TrafficSite| read_rules(client, site, service, is_stale).await;
     let outcomes = SiteOutcomes::collect(sites, "reading the traffic rules", read).await?;
     let mut rules = Vec::new();
     let mut without_rule = Vec::new();
@@ -51,14 +52,15 @@ pub(super) async fn show(
     outcomes.finish("The rules of those datacenters are not shown.")
 }
 
-/// Reads the latest rules, or without a leader those that a server has.
+/// Reads the latest rules, or those that any server has if there is no leader or the read `is_stale`.
 pub(super) async fn read_rules(
     client: &Client,
     site: &TrafficSite,
     service: Option<&str>,
+    is_stale: bool,
 ) -> Result<ApiQueryResponse<Vec<TrafficRuleBody>>, Error> {
     let query = site.direct(traffic::rules(service));
-    if let Ok(Ok(response)) = timeout(LEADER_WAIT, client.query(&query)).await {
+    if !is_stale && let Ok(Ok(response)) = timeout(LEADER_WAIT, client.query(&query)).await {
         return Ok(response);
     }
     client.query(&query.stale()).await
