@@ -1,7 +1,6 @@
 //! The part specific to a client agent: its uplink to the servers of its datacenter.
 
 mod cluster_affinity;
-pub(crate) mod lookup_reports;
 
 use std::sync::Arc;
 

@@ -221,6 +221,7 @@ impl Daemon {
             self.shared.shutdown.has_left.send_replace(Some(left.map(drop)));
             wait_for_services(self.supervisor, &self.disconnect_clients).await;
             self.tasks.gossip.stop().await;
+            self.node.callers.clone().close().await;
             drop(self.tasks.data_dir);
             info!("agent shutdown complete");
             has_left

@@ -59,6 +59,10 @@ data_entries! {
     pub(crate) LOCAL_AGENT_DIR = "local";
     /// The cached services of other datacenters.
     pub(crate) FEDERATION_DIR = "federation";
+    /// The record of the hosts that have looked up each service.
+    pub(crate) CALLERS_FILE = "callers.bin";
+    /// That record as it was found, if it was damaged.
+    pub(crate) DAMAGED_CALLERS_FILE = "callers.damaged";
     /// The agent's tokens that were set through the API.
     pub(crate) AGENT_TOKENS_FILE = "acl-tokens.json";
     /// Written by an operator to allow another bootstrap of the ACLs.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tribune_core::lookup::Resolver;
 use tribune_core::{Authorizer, Catalog, DatacenterName};
-use tribune_dns::ServiceQueryObserver;
 use tribune_federation::ConsulExit;
 use tribune_gossip::GossipPool;
 use tribune_raft::Replica;
@@ -131,22 +130,6 @@ impl RunningRole {
         match self {
             Self::Server(server, _) => server.authorizer.clone(),
             Self::Client(uplink) => uplink.authorizer(),
-        }
-    }
-
-    /// Returns the callback that counts the lookups of a protocol by service and client.
-    pub(crate) fn lookup_observer(&self, protocol: &'static str) -> ServiceQueryObserver {
-        match self {
-            Self::Server(server, _) => {
-                let clients = Arc::clone(&server.service_clients);
-                Arc::new(move |service, client, count, now| {
-                    clients.record_lookups(service, client, protocol, count, now)
-                })
-            }
-            Self::Client(uplink) => {
-                let uplink = uplink.clone();
-                Arc::new(move |service, client, count, _| uplink.count_lookups(service, client, protocol, count))
-            }
         }
     }
 

@@ -10,7 +10,7 @@ mod raft_transport;
 pub(crate) mod rpc_server;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -23,12 +23,11 @@ use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_federation::SiblingServers;
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint, ProxyPolicy};
 use tribune_raft::{ClusterAdminError, Replica, ReplicaStorage, ServerInfo};
-use tribune_rpc_server::ServiceClientObserver;
 
 use crate::backup::restored_state::apply_restored_state;
+use crate::callers::CallerLog;
 use crate::config::settings::{BootstrapMode, ClusterSettings, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;
 use crate::identity::ca::agent_ca_store::AgentCaStore;
@@ -70,6 +69,7 @@ const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct RpcPortServices {
     pub(crate) issuer: Option<CertificateIssuer>,
     pub(crate) enrollment: Arc<EnrollmentService>,
+    pub(crate) callers: Arc<CallerLog>,
     /// `None` if this server cannot federate.
     pub(crate) proxy: Option<ProxyPolicy>,
 }
@@ -82,8 +82,6 @@ pub(crate) struct ServerAgent {
     pub(crate) authorizer: Arc<dyn Authorizer>,
     /// The latest health report of the autopilot, while this server leads.
     pub(crate) health_report: SharedHealthReport,
-    /// The clients that request each service, over HTTP or DNS.
-    pub(crate) service_clients: Arc<ServiceClients>,
     pub(crate) local: LocalServer,
     /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
     pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
@@ -159,7 +157,6 @@ impl ServerAgent {
         let server = Self {
             key_rotation: rotates_keys.then(|| GossipKeyRotation::open(settings, local.clone())),
             authorizer: create_authorizer(settings, &replica),
-            service_clients: Arc::new(ServiceClients::new(replica.clone(), advertised.lan.ip())),
             replica,
             health_report: SharedHealthReport::default(),
             local,
@@ -207,6 +204,7 @@ impl ServerAgent {
             trust: security.trust,
             issuer: services.issuer,
             enrollment: services.enrollment,
+            callers: services.callers,
             nacos,
             takeover,
             agent: self.clone(),
@@ -229,14 +227,6 @@ impl ServerAgent {
         }
         let NodeRole::Server { bootstrap: BootstrapMode::Expect(_), .. } = cluster.role else { return None };
         Some(Box::pin(async move { bootstrapper.wait_for_datacenter().await }))
-    }
-
-    /// Returns the callback that counts the lookups that other nodes report.
-    pub(crate) fn client_observer(&self) -> ServiceClientObserver {
-        let clients = Arc::clone(&self.service_clients);
-        Arc::new(move |service, address, program, count| {
-            clients.record_lookups(service, address, program, count, SystemTime::now().into());
-        })
     }
 
     /// Returns the members of the Raft cluster by their IDs, which unlike gossip's names cannot be forged.

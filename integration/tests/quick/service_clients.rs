@@ -4,7 +4,7 @@ use std::thread;
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-use tribune_integration::{DnsProbe, Request, TestCluster, eventually};
+use tribune_integration::{DnsProbe, Request, TestCluster, TestNode, eventually};
 
 use crate::LIMIT;
 
@@ -22,11 +22,6 @@ fn every_server_reports_the_clients_of_a_service() {
         Ok(response.json()? != json!([]))
     })
     .unwrap();
-    // A server does not count the lookups of a service that it does not have yet.
-    for server in cluster.servers() {
-        let has_service = || Ok(cluster.get(server, "/v1/health/service/web?stale")?.json()? != json!([]));
-        eventually("every server has the service", LIMIT, has_service).unwrap();
-    }
 
     let server = cluster.http(0);
     let watching = thread::spawn(move || {
@@ -71,4 +66,27 @@ fn every_server_reports_the_clients_of_a_service() {
         Ok(clients_at(2)?.as_array().unwrap().iter().all(|client| client["Waiting"] == 0))
     })
     .unwrap();
+}
+
+#[test]
+fn each_client_of_a_cached_read_is_counted_even_before_its_service_exists() {
+    let node = TestNode::start().unwrap();
+    let read_as =
+        |program: &str| Request::new("GET", "/v1/health/service/web").header("User-Agent", program).send(node.http());
+    for program in ["a", "b"] {
+        assert_eq!(read_as(program).unwrap().json().unwrap(), json!([]));
+    }
+    node.put("/v1/catalog/register", &json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "web"}}))
+        .unwrap();
+    for program in ["c", "d", "e", "tribune-ui", "tribune-cli"] {
+        assert_eq!(read_as(program).unwrap().status, 200);
+    }
+
+    let clients = node.json("/v1/tribune/clients?service=web").unwrap()["Services"][0]["Clients"].clone();
+    let callers = node.json("/v1/tribune/callers?service=web").unwrap()["Callers"].clone();
+    for list in [clients, callers] {
+        let mut programs: Vec<_> = list.as_array().unwrap().iter().map(|it| it["Program"].as_str().unwrap()).collect();
+        programs.sort_unstable();
+        assert_eq!(programs, ["a", "b", "c", "d", "e"]);
+    }
 }

@@ -131,7 +131,7 @@ impl AgentApi {
         self.send(Request::get(target), token, Bytes::new()).await
     }
 
-    /// Like `get`, for a read on behalf of subscribers, which servers count as a use of the service.
+    /// Like `get`, for a read on behalf of subscribers, which another datacenter counts as a use of the service.
     pub(crate) async fn get_for_subscribers(
         &self,
         target: &str,

@@ -11,6 +11,7 @@ use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::traffic::TRAFFIC_PARAMETER;
 use tribune_core::acl::{Resource, TokenSecret};
+use tribune_core::lookup::{ServiceUse, UseRoute};
 use tribune_core::{Authority, FoldedName};
 
 use crate::agent_api::{AgentApi, decode, undecodable};
@@ -39,6 +40,15 @@ impl FollowedSubject for ServiceSource {
             // A policy may apply only in that datacenter, and a query may have its own token.
             Self::Remote { .. } | Self::PreparedQuery(_) => Ok(()),
         }
+    }
+
+    fn service_use(&self) -> Option<ServiceUse<&str>> {
+        let (name, route, scope) = match self {
+            Self::Local(service) => (service, UseRoute::Name, ""),
+            Self::Remote { service, datacenter } => (service, UseRoute::Name, datacenter.as_str()),
+            Self::PreparedQuery(query) => (query, UseRoute::UnresolvedQuery, ""),
+        };
+        Some(ServiceUse { name: name.as_str(), route, scope })
     }
 
     fn cost(&self) -> usize {

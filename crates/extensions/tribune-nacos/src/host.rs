@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
+use tribune_core::lookup::{OpenLookup, ServiceUse};
 use tribune_core::{Authority, CallError};
 use tribune_net::{FairShare, StrangerLimiter};
 
@@ -29,6 +30,9 @@ pub trait NacosHost: Send + Sync + 'static {
 
     /// Returns the limits for clients that have shown no valid token.
     fn strangers(&self) -> &StrangerLimiter;
+
+    /// Records that `client` looks up a service, until the result is dropped.
+    fn open_lookup(&self, used: ServiceUse<&str>, client: IpAddr) -> OpenLookup;
 
     /// Runs a query on a server of this datacenter.
     fn find_copies<'a>(

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
+use tribune_core::lookup::{OpenLookup, ServiceUse};
 use tribune_core::{Authority, Backoff};
 use tribune_net::{ClientConnection, FairShare, MemoryReservation, ShareFull, SharePermit};
 
@@ -53,6 +54,11 @@ pub(crate) trait FollowedSubject: Clone + Eq + Hash + Send + Sync + 'static {
 
     /// Fails if the caller certainly may not read the subject. Each read is authorized by the API as well.
     fn check_access(&self, authority: &Authority) -> Result<(), Error>;
+
+    /// Returns the service of which a subscriber is a caller.
+    fn service_use(&self) -> Option<ServiceUse<&str>> {
+        None
+    }
 
     /// Returns how much of the fair share a watch takes.
     fn cost(&self) -> usize {
@@ -104,6 +110,7 @@ pub(crate) struct WatchSubscription<V> {
     states: watch::Receiver<WatchState<V>>,
     restart: WatchRestart<V>,
     _memory: MemoryReservation,
+    _lookup: Option<OpenLookup>,
 }
 
 impl<S: FollowedSubject> SharedWatches<S> {
@@ -128,9 +135,10 @@ impl<S: FollowedSubject> SharedWatches<S> {
         subject: &S,
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
+        let lookup = self.open_lookup(subject, caller);
         let authority = self.api.authorize(caller.token.as_ref()).await?;
         subject.check_access(&authority)?;
-        self.join(subject, caller, caller.holder(Some(&authority)))
+        self.join(subject, caller, caller.holder(Some(&authority)), lookup)
     }
 
     /// Like [`SharedWatches::subscribe`], but also succeeds while no server can resolve the token, because the Go
@@ -140,13 +148,19 @@ impl<S: FollowedSubject> SharedWatches<S> {
         subject: &S,
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
+        let lookup = self.open_lookup(subject, caller);
         let wait = authorization_wait(self.api.host.share(), caller.token.as_ref());
         let authority = match timeout(wait, self.api.authorize(caller.token.as_ref())).await {
-            Err(_) | Ok(Err(Error::Failed(_))) => return self.join(subject, caller, caller.holder(None)),
+            Err(_) | Ok(Err(Error::Failed(_))) => return self.join(subject, caller, caller.holder(None), lookup),
             Ok(authority) => authority?,
         };
         subject.check_access(&authority)?;
-        self.join(subject, caller, caller.holder(Some(&authority)))
+        self.join(subject, caller, caller.holder(Some(&authority)), lookup)
+    }
+
+    /// Counts a caller, also one that will be refused.
+    fn open_lookup(&self, subject: &S, caller: &NacosCaller) -> Option<OpenLookup> {
+        Some(self.api.host.open_lookup(subject.service_use()?, caller.address))
     }
 
     fn join(
@@ -154,6 +168,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
         subject: &S,
         caller: &NacosCaller,
         holder: ShareHolder,
+        lookup: Option<OpenLookup>,
     ) -> Result<WatchSubscription<S::Value>, Error> {
         let exceeded = || {
             Error::Failed(
@@ -170,7 +185,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
             let holder = if holder.is_anonymous() { watches.api.cached_holder(&caller) } else { holder };
             watches.find_or_start(&subject, &caller, holder)
         });
-        Ok(WatchSubscription { states, restart, _memory: memory })
+        Ok(WatchSubscription { states, restart, _memory: memory, _lookup: lookup })
     }
 
     fn find_or_start(
@@ -221,6 +236,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
             return self.poll(subject, caller).await?.current().await;
         }
         tracing::debug!("reading without a watch, because there is no room to keep it");
+        let _lookup = self.open_lookup(subject, caller);
         let token = caller.token.as_ref();
         subject.check_access(&self.api.authorize(token).await?)?;
         // Before the read, so that a change which it misses is pushed with a later timestamp.

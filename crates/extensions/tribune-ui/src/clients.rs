@@ -1,17 +1,20 @@
-//! The clients that query each service: their programs, query rates and watches.
+//! The rate at which each service is looked up, and the callers of one service in all datacenters.
 
 use std::collections::HashMap;
 
 use maud::{Html, html};
-use tribune_api::clients::{ClientsBody, ServiceClientBody};
+use tribune_api::callers::{CallerBody, CallersBody};
+use tribune_api::clients::ClientsBody;
 
 use crate::api::{ApiSession, ApiTarget};
 use crate::components::{counted, lasting, panel, unavailable};
 use crate::page_request::PageRequest;
 
 const ROUTE: &str = "/v1/tribune/clients";
-/// Maximum number of clients shown on a page.
+/// Maximum number of callers shown on a page.
 const SHOWN_MAX: usize = 12;
+/// How long a page waits for the callers in other datacenters.
+const CALLERS_TIMEOUT: &str = "1s";
 
 /// Returns queries per second by lowercase service name. Omits data that the user cannot read.
 pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
@@ -19,39 +22,52 @@ pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
     all.services.into_iter().map(|service| (service.service, service.per_second)).collect()
 }
 
-/// Renders the clients that query a service.
+/// Renders the callers of a service.
 pub(crate) async fn section(request: &PageRequest, name: &str) -> Html {
-    let response = request.api.get::<ClientsBody>(ApiTarget::new(ROUTE).parameter("service", name)).await;
+    let target = ApiTarget::new("/v1/tribune/callers").parameter("service", name).parameter("timeout", CALLERS_TIMEOUT);
+    let response = request.api.get::<CallersBody>(target).await;
     let body = response.map_or_else(|failure| unavailable(&failure), |response| list(request, &response.value));
-    panel("Clients", html! {}, body)
+    panel("Callers", html! {}, body)
 }
 
-fn list(request: &PageRequest, body: &ClientsBody) -> Html {
-    let clients: Vec<_> = body.services.iter().flat_map(|service| &service.clients).collect();
+fn list(request: &PageRequest, body: &CallersBody) -> Html {
+    let callers = &body.callers;
     html! {
-        @if clients.is_empty() { p.note { "The servers have recorded no queries since they started." } } @else {
+        @if !callers.is_empty() {
             table.list {
-                thead { tr { th { "Client" } th.number { "Queries" } } }
-                tbody { @for client in clients.iter().take(SHOWN_MAX) { (line(request, client)) } }
+                thead { tr { th { "Host" } th.number { "Last lookup" } } }
+                tbody { @for caller in callers.iter().take(SHOWN_MAX) { (line(request, caller)) } }
             }
-            @if clients.len() > SHOWN_MAX { p.note { (clients.len() - SHOWN_MAX) " more" } }
         }
-        @for server in &body.unanswered { p.note { "This list lacks the clients of server " (server) } }
+        @if callers.len() > SHOWN_MAX {
+            p.note { (callers.len() - SHOWN_MAX) " more, which " code { "tribune callers" } " lists." }
+        }
+        @if let Ok(since) = body.counted_since.parse() {
+            p.note {
+                @if callers.is_empty() { "None recorded. " }
+                "Lookups have been counted for " (lasting(since, request.now)) "."
+            }
+        }
+        @for datacenter in &body.datacenters {
+            @for gap in &datacenter.gaps { p.note { "Callers may be missing: " (datacenter.name) " " (gap.to_string()) } }
+        }
     }
 }
 
-fn line(request: &PageRequest, client: &ServiceClientBody) -> Html {
-    let rate = rate_text(client.per_second);
+fn line(request: &PageRequest, caller: &CallerBody) -> Html {
     html! {
         tr {
             td {
-                @if client.program.is_empty() { span.muted { "unnamed" } } @else { (client.program) }
-                " " code.muted { (client.address) }
+                @if !caller.node.is_empty() { (caller.node) " " }
+                @if !caller.address.is_empty() { code.muted { (caller.address) } " " }
+                span.muted {
+                    "in " (caller.datacenter) ", " (caller.describe_protocol())
+                    @if !caller.asked_for.is_empty() { ", for " (caller.describe_target()) }
+                }
             }
             td.number {
-                @if client.waiting > 0 { (counted(client.waiting as usize, "watcher", "watchers")) }
-                @else if !rate.is_empty() { (rate) }
-                @else if let Ok(last) = client.last_asked.parse() { span.muted { (lasting(last, request.now)) " ago" } }
+                @if caller.open > 0 { (counted(caller.open as usize, "watcher", "watchers")) }
+                @else if let Ok(last) = caller.last_lookup.parse() { span.muted { (lasting(last, request.now)) " ago" } }
             }
         }
     }

@@ -18,6 +18,7 @@ use tower::service_fn;
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::EndpointRequest;
+use tribune_core::lookup::OpenLookup;
 use tribune_core::lookup::Resolver;
 use tribune_net::{
     ClientAddress, ClientConnection, FairShare, MemoryReservation, RequestBody, ShareFull, StrangerLimiter,
@@ -55,8 +56,11 @@ pub trait XdsHost: Send + Sync + 'static {
     /// Returns a receiver that is notified when that token may have changed.
     fn token_changes(&self) -> watch::Receiver<()>;
 
-    /// Records that `client` uses a local service.
-    fn count_lookup(&self, service: &str, client: IpAddr);
+    /// Records that `client` has subscribed to the resource `name`, until the result is dropped.
+    fn open_lookup(&self, name: &str, client: IpAddr) -> OpenLookup;
+
+    /// Records that `client` uses `service` through the prepared query that is the resource `name`.
+    fn count_query(&self, name: &str, service: &str, client: IpAddr);
 }
 
 /// The xDS server of an agent.

@@ -25,6 +25,7 @@ use tracing::warn;
 use tribune_core::AuthorizeError;
 use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
+use tribune_core::lookup::OpenLookup;
 use tribune_net::{ClientConnection, MemoryReservation};
 
 use crate::request::{AdsNode, AdsRequest};
@@ -94,6 +95,7 @@ struct AdsSubscription {
     /// The version of the last update that was considered, and the assignment that the client has.
     sent: (Option<u64>, Option<Arc<Any>>),
     _watch: Arc<EndpointWatch>,
+    _lookup: Option<OpenLookup>,
 }
 
 impl AdsStream {
@@ -267,9 +269,10 @@ impl AdsStream {
     }
 
     fn watch(&self, name: Option<String>) -> Result<AdsSubscription, Status> {
+        let lookup = name.as_ref().map(|name| self.server.host.open_lookup(name, self.client.address));
         let key = EndpointWatchKey { name, token: self.client.token.clone() };
         let watch = self.server.watches.join(key, self.holder, &self.client.connection, &self.reads)?;
-        Ok(AdsSubscription { updates: watch.latest.clone(), sent: (None, None), _watch: watch })
+        Ok(AdsSubscription { updates: watch.latest.clone(), sent: (None, None), _watch: watch, _lookup: lookup })
     }
 
     /// Returns the next response without its nonce, if one is due.
@@ -329,7 +332,7 @@ impl AdsStream {
             if subscription.sent.1.replace(assignment.clone()).is_some_and(|sent| sent == assignment) {
                 continue;
             }
-            update.set.services.iter().for_each(|it| self.server.host.count_lookup(it, self.client.address));
+            update.set.services.iter().for_each(|it| self.server.host.count_query(name, it, self.client.address));
             if changed.is_empty() {
                 self.last_names.insert(ASSIGNMENT, name.clone());
             }
@@ -359,8 +362,9 @@ impl AdsStream {
 
     fn count_lookups(&mut self) {
         self.count_at = Instant::now() + COUNT_INTERVAL;
-        for update in self.assignments.values().filter_map(|it| it.updates.borrow().clone()) {
-            update.set.services.iter().for_each(|it| self.server.host.count_lookup(it, self.client.address));
+        for (name, subscription) in &self.assignments {
+            let Some(update) = subscription.updates.borrow().clone() else { continue };
+            update.set.services.iter().for_each(|it| self.server.host.count_query(name, it, self.client.address));
         }
     }
 }

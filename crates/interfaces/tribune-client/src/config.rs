@@ -29,6 +29,8 @@ pub struct Config {
     pub token: Option<SecretString>,
     /// Username and password for a proxy that requires HTTP basic authentication.
     pub credentials: Option<(String, SecretString)>,
+    /// The `User-Agent` of every request, under which `tribune callers` lists this program.
+    pub user_agent: Option<String>,
     /// TLS settings for `https` addresses.
     pub tls: ClientTls,
     /// Timeout for establishing a connection. The first lookup of a host name precedes this and the request timeout.
@@ -69,6 +71,7 @@ impl Default for Config {
             addresses: vec![AgentAddress::local()],
             token: None,
             credentials: None,
+            user_agent: None,
             tls: ClientTls::default(),
             connect_timeout: Duration::from_secs(2),
             request_timeout: Duration::from_secs(5),

@@ -349,6 +349,9 @@ fn default_headers(config: &Config) -> Result<HeaderMap, Error> {
         );
         add(http::header::AUTHORIZATION, format!("Basic {pair}"))?;
     }
+    if let Some(program) = &config.user_agent {
+        add(http::header::USER_AGENT, program.clone())?;
+    }
     Ok(headers)
 }
 

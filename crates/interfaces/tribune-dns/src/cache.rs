@@ -13,8 +13,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
+use smol_str::SmolStr;
 use tribune_core::dns::{DraftDependencies, NAME_WIRE_BYTES_MAX, RecordType};
 use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::ServiceUse;
 use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State};
 
 use crate::config::Config;
@@ -53,6 +55,8 @@ pub(crate) struct DnsAnswerCache {
 pub(crate) struct DnsCacheEntry {
     pub(crate) prepared: Arc<PreparedAnswer>,
     validity: DraftValidity,
+    /// The services that a query for a local answer looks up.
+    pub(crate) uses: Vec<ServiceUse<SmolStr>>,
     /// The number of hits since the last report, and the time of that report in seconds.
     uncounted: u32,
     counted_at: u32,
@@ -103,7 +107,7 @@ impl RemotePartVersion {
 
 impl DnsCacheEntry {
     fn new(prepared: Arc<PreparedAnswer>, validity: DraftValidity) -> Self {
-        Self { prepared, validity, uncounted: 0, counted_at: 0, counted_client: None }
+        Self { prepared, validity, uses: Vec::new(), uncounted: 0, counted_at: 0, counted_client: None }
     }
 
     /// Returns the approximate memory usage in bytes, without the key.
@@ -112,7 +116,7 @@ impl DnsCacheEntry {
             DraftValidity::Local { .. } => 0,
             DraftValidity::Remote { parts, .. } => size_of_val(parts.as_slice()),
         };
-        ENTRY_BYTES + versions + self.prepared.memory_bytes()
+        ENTRY_BYTES + versions + size_of_val(self.uses.as_slice()) + self.prepared.memory_bytes()
     }
 
     /// Counts a query. Returns the number to report for its client. Those of the first client in each second are
@@ -228,10 +232,11 @@ impl DnsAnswerCache {
         key: &DnsCacheKey,
         prepared: Arc<PreparedAnswer>,
         depends: DraftDependencies,
+        uses: Vec<ServiceUse<SmolStr>>,
         state: &State,
     ) {
         let validity = DraftValidity::Local { depends, valid_at: state.cache_version(state.index()) };
-        self.store_entry(key.as_slice().into(), DnsCacheEntry::new(prepared, validity));
+        self.store_entry(key.as_slice().into(), DnsCacheEntry { uses, ..DnsCacheEntry::new(prepared, validity) });
     }
 
     /// Caches a prepared answer that was built from `records`, unless one of their parts has no version.
@@ -283,7 +288,7 @@ mod tests {
         let prepared = PreparedAnswer::from_code(ResponseCode::NxDomain);
         for number in 0..1000_u16 {
             let key = DnsCacheKey::new(&number.to_be_bytes(), RecordType::A);
-            cache.insert(&key, prepared.clone(), DraftDependencies::Topics(Vec::new()), &State::default());
+            cache.insert(&key, prepared.clone(), DraftDependencies::Topics(Vec::new()), Vec::new(), &State::default());
             assert!(cache.get(&key, &State::default()).is_some());
         }
         assert!(cache.young.len() + cache.old.len() + cache.freeing.len() <= 20);
@@ -308,7 +313,7 @@ mod tests {
         for authority in [Authority::anonymous(), Authority::unrestricted(), Authority::anonymous()] {
             cache.use_config(&Arc::new(Config::new(zone.clone(), authority)));
             assert!(cache.get(&key, &State::default()).is_none());
-            cache.insert(&key, prepared.clone(), DraftDependencies::Topics(Vec::new()), &State::default());
+            cache.insert(&key, prepared.clone(), DraftDependencies::Topics(Vec::new()), Vec::new(), &State::default());
             assert!(cache.get(&key, &State::default()).is_some());
         }
     }

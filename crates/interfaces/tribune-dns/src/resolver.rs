@@ -2,6 +2,7 @@
 //! a [`DeferredQuery`] for the caller to run outside its read loop.
 
 mod aliases;
+mod counting;
 mod missing_rights;
 mod remote;
 
@@ -17,10 +18,11 @@ use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsResolution, DnsTransport, DomainName, DraftDependencies, ExtendedDnsError, RecordType,
     ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query, resolve_question, reverse_address,
 };
-use tribune_core::{FoldedName, ReadConsistency, State, Timestamp, Topic};
+use tribune_core::{ReadConsistency, State, Topic};
 use tribune_trace::log_hidden_instances;
 
 use self::aliases::{requires_addresses, resolvable_names};
+use self::counting::uses_of_answer;
 use self::missing_rights::fail_if_unreadable;
 use self::remote::RemoteDnsQuestion;
 use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
@@ -198,6 +200,9 @@ impl DnsResolver {
         let DnsQueryScope { context, query } = *scope;
         if let Some(target) = context.config.proxy_target {
             debug!(%target, "passing the query to Consul, which is in charge");
+            if let Some(question) = query.to_question() {
+                self.count_question(&question, &context.config.zone, query.client());
+            }
             return Err(Box::new(DeferredLookup::Proxy(target)));
         }
 
@@ -211,12 +216,7 @@ impl DnsResolver {
             if let Some(service) = cached.service() {
                 log_hidden_instances(state.view(&context.config.authority), service);
             }
-            // Cache hits are reported in batches, for the list of a service's clients.
-            if let Some(questions) = cached.count_question(query.client(), context.now)
-                && let Some(service) = cached.service()
-            {
-                self.note_questions(service, scope, questions);
-            }
+            self.count_cache_hit(cached, scope);
             return Ok(cached.prepared.clone());
         }
 
@@ -244,13 +244,6 @@ impl DnsResolver {
         })
     }
 
-    /// Records the client's queries for a service.
-    fn note_questions(&self, service: &FoldedName, scope: &DnsQueryScope<'_>, count: u32) {
-        if let Some(observe) = &self.sources.on_service_query {
-            observe(service, scope.query.client(), count, Timestamp(u64::from(scope.context.now) * 1000));
-        }
-    }
-
     /// Answers from a cached state on a node without a catalog, or returns the required lookup.
     fn answer_without_catalog(
         &self,
@@ -261,17 +254,13 @@ impl DnsResolver {
         let zone = &scope.context.config.zone;
         let prepared_query = resolve_prepared_query(&question, zone);
         let topic = needed_topic(&question, zone);
-        let note_questions = |count| {
-            if let Some(Topic::Service(service)) = &topic {
-                self.note_questions(service, scope, count);
-            }
-        };
 
         let state = match (prepared_query, &topic) {
             // The name needs no local records. It is in another datacenter, for example, or outside the zone.
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded or too stale, or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !scope.context.config.may_read_catalog() => {
+                self.count_question(&question, zone, scope.query.client());
                 return Ok(catalog_unavailable(&scope.context.config));
             }
             (Some(plan), _) => {
@@ -280,7 +269,7 @@ impl DnsResolver {
             (None, Some(topic)) => match self.cached_state(topic, &scope.context.config) {
                 Some(state) => state,
                 None => {
-                    note_questions(1);
+                    self.count_question(&question, zone, scope.query.client());
                     return Err(Box::new(DeferredLookup::AskServers { question, topic: topic.clone() }));
                 }
             },
@@ -288,9 +277,7 @@ impl DnsResolver {
 
         if let Some(cached) = slot.cache.get(slot.key, &state) {
             debug!("found the answer in the DNS cache");
-            if let Some(questions) = cached.count_question(scope.query.client(), scope.context.now) {
-                note_questions(questions);
-            }
+            self.count_cache_hit(cached, scope);
             return Ok(cached.prepared.clone());
         }
         self.answer_from_state(scope, slot, question, &state)
@@ -329,14 +316,17 @@ impl DnsResolver {
                 debug!("answering from the catalog of this datacenter");
                 if let Some(service) = draft.dependencies.service() {
                     log_hidden_instances(state.view(&scope.context.config.authority), service);
-                    self.note_questions(service, scope, 1);
+                }
+                let uses = uses_of_answer(&question, &scope.context.config.zone, &draft.dependencies);
+                for used in &uses {
+                    self.count_use(used.as_ref(), scope.query.client(), 1);
                 }
                 if !self.sources.has_whole_catalog {
                     draft.dependencies = SLICE_DEPENDENCIES;
                 }
                 let draft = fail_if_unreadable(draft, &question, &scope.context.config, None);
                 self.finish_draft(scope, draft, |prepared, depends| {
-                    slot.cache.insert(slot.key, prepared, depends, state);
+                    slot.cache.insert(slot.key, prepared, depends, uses, state);
                 })
             }
             DnsResolution::AskRemote { target, unknown } => {

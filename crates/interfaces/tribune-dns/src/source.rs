@@ -6,8 +6,8 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::FederatedRecords;
-use tribune_core::lookup::{Lookup, LookupUpdates, Resolver};
-use tribune_core::{Authority, CallError, Catalog, FoldedName, Timestamp};
+use tribune_core::lookup::{Lookup, LookupUpdates, Resolver, ServiceUse};
+use tribune_core::{Authority, CallError, Catalog};
 
 /// The data sources for DNS answers.
 #[derive(Clone)]
@@ -18,12 +18,12 @@ pub struct DnsSources {
     pub has_whole_catalog: bool,
     /// Lookups in other datacenters, searches across datacenters, and prepared query execution.
     pub remote: Arc<dyn Resolver>,
-    /// Called for queries about a service of the local datacenter.
+    /// Called for queries about a service or a prepared query, in whichever datacenter.
     pub on_service_query: Option<ServiceQueryObserver>,
 }
 
-/// A callback that receives a service, the address of a client, the number of its queries and their time.
-pub type ServiceQueryObserver = Arc<dyn Fn(&FoldedName, IpAddr, u32, Timestamp) + Send + Sync>;
+/// A callback that receives what was looked up, the address of the client, and the number of its queries.
+pub type ServiceQueryObserver = Arc<dyn Fn(ServiceUse<&str>, IpAddr, u32) + Send + Sync>;
 
 /// A stub for a standalone catalog. It knows no other datacenters and executes no prepared queries that need their own
 /// token or a client's address.

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Response;
 use tribune_api::ca::CaStatusBody;
+use tribune_api::callers::CallersBody;
+use tribune_api::clients::RequestedServiceBody;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::kv_replication::KvCopyBody;
 use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody};
@@ -15,7 +17,7 @@ use tribune_core::acl::{AclReplicationStatus, InvitedRole};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::kv_replication::{KvCopyFailure, KvOrigin};
-use tribune_core::{Authority, DatacenterName, Index, KvKey, NodeName};
+use tribune_core::{Authority, DatacenterName, FoldedName, Index, KvKey, NodeName};
 
 use crate::agent_operations::{AgentCaWatch, OperationError};
 use crate::forwarded_call::ForwardedCall;
@@ -56,6 +58,12 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
     /// status. The result is an error for a server that takes longer than `timeout` or that gossip lists as failed.
     fn query_other_servers(&self, call: ForwardedCall, timeout: Duration) -> BoxFuture<'_, Vec<ServerResponse>>;
+
+    /// Returns the rates of lookups that this server knows: of one service with its clients, or of all without them.
+    fn recent_clients(&self, service: Option<&FoldedName>) -> Vec<RequestedServiceBody>;
+
+    /// Returns this datacenter's part of the callers of a service. A server that takes longer than `timeout` is a gap.
+    fn list_callers<'a>(&'a self, service: &'a FoldedName, timeout: Duration) -> BoxFuture<'a, CallersBody>;
 
     /// Returns how far this server, as the leader, has rotated the gossip key, or `None` if it never rotates it.
     fn gossip_key_stage(&self) -> Option<GossipKeyStage> {

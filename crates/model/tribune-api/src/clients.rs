@@ -12,8 +12,11 @@ const SERVICES_MAX: usize = 1000;
 /// Maximum length of a program name, in bytes. It fits `datacenter NAME` with the longest name.
 pub const PROGRAM_BYTES_MAX: usize = 80;
 
-/// The program name of DNS clients.
-pub const DNS_PROGRAM: &str = "DNS";
+/// The `User-Agent` of Tribune's commands, which look at services without using them.
+pub const COMMAND_PROGRAM: &str = "tribune-cli";
+
+/// The `User-Agent` of `tribune watch` and of configured watches, which run the user's programs and so are callers.
+pub const WATCH_PROGRAM: &str = "tribune-watch";
 
 /// The `User-Agent` of the web UI.
 const UI_PROGRAM: &str = "tribune-ui";

@@ -45,7 +45,7 @@ use crate::authority::Authority;
 use crate::config_entry::SERVER_SERVICE;
 use crate::federation::ServiceSearch;
 use crate::ids::{DatacenterName, FoldedName};
-use crate::lookup::{FailoverCriteria, Lookup, LookupScope, LookupSubject};
+use crate::lookup::{FailoverCriteria, Lookup, LookupScope, LookupSubject, ServiceUse, UseRoute};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic, View};
 
@@ -165,6 +165,21 @@ pub fn subject_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
     match parse_subject(&labels, question.record_type)?.subject {
         DnsSubject::Query(_) => Some(Topic::Queries),
         subject => subject.topic(),
+    }
+}
+
+/// Returns the service or the prepared query that a question looks up, in whichever datacenter.
+pub fn service_use(question: &DnsQuestion, zone: &Zone) -> Option<ServiceUse<smol_str::SmolStr>> {
+    if matches!(question.record_type, RecordType::AXFR | RecordType::IXFR | RecordType::SOA | RecordType::NS) {
+        return None;
+    }
+    let (_, labels) = zone.split_name(&question.name)?;
+    let target = parse_subject(&labels, question.record_type)?;
+    let scope = target.location.label().into();
+    match target.subject {
+        DnsSubject::Service { name, .. } => Some(ServiceUse { name, route: UseRoute::Name, scope }),
+        DnsSubject::Query(name) => Some(ServiceUse { name, route: UseRoute::UnresolvedQuery, scope }),
+        DnsSubject::Apex | DnsSubject::Node(_) | DnsSubject::Address(_) | DnsSubject::Unsupported => None,
     }
 }
 

@@ -58,7 +58,7 @@ pub enum EndpointSubject {
 pub struct EndpointSet {
     /// Equal for equal content.
     pub version: u64,
-    /// The service that was looked up in the local datacenter, or all that [`EndpointSubject::ServiceNames`] found.
+    /// The service of a prepared query, or all that [`EndpointSubject::ServiceNames`] found.
     pub services: Vec<SmolStr>,
     /// The datacenters in order of preference.
     pub datacenters: Vec<DatacenterEndpoints>,
@@ -170,9 +170,8 @@ impl EndpointRequest {
             return None;
         }
 
-        let has_local_endpoints = datacenters.iter().any(|it| it.is_local && !it.endpoints.is_empty());
         let mut services = update.service_names.clone();
-        if has_local_endpoints {
+        if matches!(self.subject, EndpointSubject::Query(..)) {
             services.extend(criteria.map(|criteria| SmolStr::new(&criteria.service)));
         }
         let set = EndpointSet { version: 0, services, datacenters, denial: update.denial.clone() };

@@ -4,6 +4,7 @@
 //! them. A server decides with a [`LookupPlan`] which datacenters to read; a client agent subscribes at a server.
 
 mod plan;
+mod service_use;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::Topic;
 
 pub use plan::{BestMatch, LookupPlan, UnknownGroup};
+pub use service_use::{GROUP_SCOPE, OpenLookup, ServiceUse, UseRoute};
 
 /// Resolves lookups, on a server or through one.
 pub trait Resolver: Send + Sync + 'static {

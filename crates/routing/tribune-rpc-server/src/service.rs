@@ -26,7 +26,7 @@ use tribune_rpc::forward::target::RequestTarget;
 use tribune_rpc::{NodeCall, NodeCaller};
 
 pub use self::call_kind::call_kind;
-pub use self::client_report::ServiceClientObserver;
+pub use self::client_report::{CallerPageReceiver, ServiceClientObserver};
 use self::lookup::LookupSender;
 use crate::resolver::ServerResolver;
 use crate::response::{
@@ -47,6 +47,7 @@ pub struct RpcService {
     wan: Option<Arc<dyn DatacenterTransport>>,
     resolver: ServerResolver,
     client_observer: ServiceClientObserver,
+    caller_receiver: CallerPageReceiver,
 }
 
 impl RpcService {
@@ -68,6 +69,7 @@ impl RpcService {
             wan,
             resolver,
             client_observer: Arc::new(|_, _, _, _| {}),
+            caller_receiver: Arc::new(|_, _| None),
         }
     }
 
@@ -281,6 +283,8 @@ impl RpcService {
                 | NodeCall::Link
                 | NodeCall::Feed
                 | NodeCall::KvCopy
+                | NodeCall::CopyCallers
+                | NodeCall::ReadCallers
                 | NodeCall::Prefetch
                 | NodeCall::SliceCopy
                 | NodeCall::AclCopy

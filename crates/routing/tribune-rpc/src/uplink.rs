@@ -1,7 +1,6 @@
 //! A client agent's access to the servers of its datacenter.
 
 pub(crate) mod authorizer;
-mod client_tally;
 mod outage_history;
 mod partition_side;
 mod server_transport;
@@ -15,23 +14,22 @@ use http::{Request, Response};
 use http_body::Body;
 use tokio::time::Instant;
 use tracing::debug;
-use tribune_api::headers;
+use tribune_api::caller_record::CallerReceipt;
 use tribune_core::cache_rule::OUTAGE_MAX;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
 
-use crate::calls::call_server;
+use crate::calls::{ClientReport, NodeCall, call_server, encode_message, send_call};
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::request::{self};
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body::RemoteBody;
 use crate::forward::target::remote_datacenter;
 use crate::remote_catalog::RemoteCatalog;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
-use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
 use crate::uplink::server_transport::ServerTransport;
 use crate::uplink::token_aware_transport::TokenAwareTransport;
 
@@ -47,7 +45,6 @@ pub struct Uplink {
     catalogs: CatalogCache,
     /// `None` without ACLs.
     authorizer: Option<Arc<UplinkAuthorizer>>,
-    tally: Arc<ClientTally>,
 }
 
 impl Uplink {
@@ -100,7 +97,7 @@ impl Uplink {
             ..CatalogCacheConfig::default()
         };
         let catalogs = CatalogCache::new(transport, catalog_config);
-        Self { node, transport: servers, fetcher, catalogs, authorizer, tally: Arc::default() }
+        Self { node, transport: servers, fetcher, catalogs, authorizer }
     }
 
     /// Returns whether a request targets another datacenter. Agent-local endpoints never do.
@@ -133,16 +130,22 @@ impl Uplink {
             return self.fetcher.handle(&datacenter, forwarded).await;
         }
 
-        let client = client_of_cached_read(&forwarded);
-        let response = self.fetcher.handle(&self.transport.own, forwarded).await;
-        // No server sees a cache hit, so this agent reports the client.
-        if let Some(client) = client
-            && let Some(cache_status) = response.headers().get(headers::CACHE)
-            && cache_status == "HIT"
-        {
-            self.tally.add(client, 1);
-        }
-        response
+        self.fetcher.handle(&self.transport.own, forwarded).await
+    }
+
+    /// Sends a report of lookups to a server. Returns `None` if that server does not keep it.
+    pub fn report_lookups<'a>(
+        &'a self,
+        report: &'a ClientReport,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Option<CallerReceipt>, ForwardError>> {
+        Box::pin(async move {
+            // A write is never hedged, so nothing is counted twice.
+            let call =
+                ForwardedRequest::node_call(NodeCall::ReportClients, encode_message(report)?, RequestKind::Write);
+            let call = ForwardedRequest { hold: HoldPolicy::Never, ..call.on_authority_of(authority) };
+            send_call(&*self.transport, &self.transport.own, call).await.map(|(receipt, _)| receipt)
+        })
     }
 
     /// Returns this datacenter's catalog, read through its servers. It also resolves lookups there.

@@ -21,6 +21,7 @@ use tribune_xds::XdsServer;
 
 use super::debug_config::{debug_config, go_duration};
 use crate::acl::agent_tokens::AgentTokenStore;
+use crate::callers::CallerLog;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::diagnosis::alerts::channel::AlertChannel;
 use crate::federation::Federation;
@@ -47,6 +48,7 @@ pub(crate) struct AgentDescriber {
     pub(crate) lan_pool: GossipPool,
     pub(crate) local_agent: LocalAgent,
     pub(crate) security: NodeSecurity,
+    pub(crate) callers: Arc<CallerLog>,
     pub(crate) tokens: Arc<AgentTokenStore>,
     pub(crate) host_name: HostName,
     pub(crate) refused_hosts: Arc<RefusedHosts>,
@@ -116,6 +118,7 @@ fn agent_findings(node: &AgentDescriber, settings: &Settings) -> Vec<AgentFindin
     if let RunningRole::Server(server, _) = &node.role {
         findings.extend(node.refused_hosts.findings(server.replica.state().acl()));
     }
+    findings.extend(node.callers.findings());
     findings
 }
 

@@ -92,9 +92,8 @@ impl ApiRouters {
             consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
             ..settings.api.clone()
         };
-        let clients = server.service_clients.clone();
         let of_datacenter =
-            tribune_http::datacenter_router(server.replica.clone(), api.clone(), authorizer.clone(), clients, config);
+            tribune_http::datacenter_router(server.replica.clone(), api.clone(), authorizer.clone(), config);
         let forwarder = federation.as_ref().map(|it| it.forwarder.clone());
         let layer = DcLayer::new(settings.datacenter.clone(), forwarder, authorizer.clone())
             .with_use_cache(settings.origin().settings.use_cache);

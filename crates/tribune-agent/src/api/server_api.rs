@@ -13,6 +13,8 @@ use http::{Request, Response};
 use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_api::ca::CaStatusBody;
+use tribune_api::callers::CallersBody;
+use tribune_api::clients::RequestedServiceBody;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::kv_replication::KvCopyBody;
@@ -23,7 +25,9 @@ use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::kv_replication::{KvCopyFailure, KvOrigin};
-use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs as _, Index, KvKey, NodeName, Timestamp};
+use tribune_core::{
+    Authority, CallError, DatacenterName, FoldedName, ForeignCatalogs as _, Index, KvKey, NodeName, Timestamp,
+};
 use tribune_federation::forward_to_consul;
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
@@ -33,6 +37,7 @@ use tribune_takeover::ConsulDatacenters;
 
 use super::host_error;
 use super::invitations::InvitationEndpoints;
+use crate::callers::CallerLog;
 use crate::federation::kv_replication::status::KvCopyStatus;
 use crate::federation::{Federation, NO_FEDERATION, local_status};
 use crate::gossip::sync_requests::SyncRequests;
@@ -57,6 +62,7 @@ pub(crate) struct ServerApi {
     pub(crate) invitations: InvitationEndpoints,
     pub(crate) sync_requests: SyncRequests,
     pub(crate) kv_copies: KvCopyStatus,
+    pub(crate) callers: Arc<CallerLog>,
     pub(crate) data_dir: Option<PathBuf>,
     /// The primary until a promotion overrides it.
     pub(crate) configured_primary: DatacenterName,
@@ -151,6 +157,14 @@ impl ServerOperations for ServerApi {
             });
             join_all(responses).await
         })
+    }
+
+    fn recent_clients(&self, service: Option<&FoldedName>) -> Vec<RequestedServiceBody> {
+        self.callers.recent_clients(service)
+    }
+
+    fn list_callers<'a>(&'a self, service: &'a FoldedName, timeout: Duration) -> BoxFuture<'a, CallersBody> {
+        Box::pin(self.callers.list_callers(&self.server.local, service, timeout))
     }
 
     fn gossip_key_stage(&self) -> Option<GossipKeyStage> {

@@ -16,6 +16,8 @@ use tribune_net::HostKey;
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
+use crate::callers::CallerLog;
+use crate::callers::file::SavedCallers;
 use crate::config::settings::Settings;
 use crate::data_dir::DataDir;
 use crate::data_dir::development::{claim_for_development, end_development};
@@ -43,6 +45,8 @@ pub(crate) struct Components {
     pub(crate) lan_pool: GossipPool,
     pub(crate) role: RunningRole,
     pub(crate) local_agent: LocalAgent,
+    /// The hosts that have looked up each service.
+    pub(crate) callers: Arc<CallerLog>,
     pub(crate) dns_config: LiveDnsConfig,
     pub(crate) frontend: HttpFrontend,
     /// The runtime that serves clients.
@@ -65,6 +69,7 @@ impl Components {
         let is_unenrolled = settings.invitation.is_some() && settings.tls.files.is_none();
         anyhow::ensure!(!is_unenrolled, "an invitation needs a data_dir, and cannot be used with -dev");
         let (data_dir, node_id) = open_data_dir(&settings)?;
+        let saved_callers = SavedCallers::load(settings.data_dir.as_deref(), &node_id);
         let security = NodeSecurity::load(&settings)?;
         let host_token = security.host_key.as_ref().map(HostKey::token);
         let tokens = Arc::new(AgentTokenStore::with_settings(&settings, host_token)?);
@@ -97,12 +102,17 @@ impl Components {
             }
         };
         role.apply_max_stale(&settings.dns);
+        let address = bound.advertised.lan.ip();
+        let datacenter = settings.datacenter.clone();
+        let callers =
+            Arc::new(CallerLog::new(record.name.clone(), datacenter, address, role.replica().cloned(), saved_callers));
         let components = Self {
             record,
             advertised: bound.advertised,
             served: bound.served_addresses(),
             security,
-            frontend: HttpFrontend::new(tokens.clone(), authorities.authorizer.clone(), &settings),
+            frontend: HttpFrontend::new(tokens.clone(), authorities.authorizer.clone(), callers.clone(), &settings),
+            callers,
             tokens,
             authorities,
             lan_pool: lan,

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use tribune_api::clients::DNS_PROGRAM;
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::LogThrottle;
 use tribune_dns::{DnsServer, DnsSources};
@@ -17,6 +16,7 @@ use tribune_rpc_server::RpcService;
 use super::components::Components;
 use super::shared::SharedParts;
 use crate::api::server_api::ServerApi;
+use crate::callers::DNS;
 use crate::config::settings::AgentTokenPurpose;
 use crate::federation::Federation;
 use crate::identity::certificates::issuer::CertificateIssuer;
@@ -118,11 +118,12 @@ impl<'a> ClientPorts<'a> {
             list.service("xDS ports", Requests, Serving).graceful(|stop| serve_xds(server, acceptors, stop));
         }
 
+        let callers = self.node.callers.clone();
         let sources = DnsSources {
             catalog: role.dns_catalog(),
             has_whole_catalog: matches!(role, RunningRole::Server(..)),
             remote: role.resolver(takeover.datacenters.clone()),
-            on_service_query: Some(role.lookup_observer(DNS_PROGRAM)),
+            on_service_query: Some(Arc::new(move |used, client, count| callers.count(used, client, DNS, count))),
         };
         let sockets = std::mem::take(&mut bound.dns);
         let server = DnsServer::new(&sockets, sources, self.node.dns_config.clone())?;
@@ -168,10 +169,15 @@ pub(super) fn start_node_ports(
     let settings = node.settings.load_full();
     let wan_transport = federation.as_ref().map(|federation| federation.forwarder.datacenter_transport());
     let catalog = Arc::new(server.replica.clone());
+    let of_caches = node.callers.clone();
+    let of_agents = node.callers.clone();
     let rpc_service = RpcService::new(server.authorizer.clone(), settings.datacenter.clone(), catalog, wan_transport)
         .with_discovery(Arc::new(server.replica.discovery()))
         .with_resolver(server_resolver(server, federation.as_ref(), shared.takeover.datacenters.clone()))
-        .with_client_observer(server.client_observer());
+        .with_client_observer(Arc::new(move |service, address, program, count| {
+            of_caches.count_cached(service, address, program, count);
+        }))
+        .with_caller_receiver(Arc::new(move |agent, page| of_agents.receive_report(agent, page)));
     let context = NodeListenerContext {
         settings: &settings,
         frontend: node.frontend.clone(),
@@ -185,6 +191,7 @@ pub(super) fn start_node_ports(
         let services = RpcPortServices {
             issuer: certificate_issuer(node, shared, server),
             enrollment: enrollment.clone(),
+            callers: node.callers.clone(),
             proxy: federation.as_ref().map(|federation| federation.proxy_policy(&node.security)),
         };
         let port = server.rpc_port(listener, &node.security, context.clone(), services)?;

@@ -14,7 +14,7 @@ use crate::acl::mismatch::warn_of_acl_mismatches;
 use crate::acl::token_sync::TokenSync;
 use crate::api::routers::ApiRouters;
 use crate::api::server_api::ServerApi;
-use crate::client::lookup_reports::report_lookups;
+use crate::callers::exchange::{CallerCopies, LookupReports};
 use crate::config::ConfigSources;
 use crate::config::settings::{AgentTokenPurpose, NodeRole, Settings};
 use crate::diagnosis::alerts::Alerts;
@@ -85,6 +85,7 @@ impl ServiceList<'_> {
         self.start_identity(list);
         self.start_tokens(list);
         self.start_catalog_sync(list);
+        self.start_callers(list);
         self.start_diagnosis(list);
         self.start_takeover(list);
     }
@@ -374,18 +375,25 @@ impl ServiceList<'_> {
         };
         let targets = catalogs.clone().update_targets(node.security.lan_client());
         list.service("provisional targets", Consensus, Serving).endless(targets);
+        if let RunningRole::Server(server, _) = &node.role {
+            list.service("provisional catalog", Consensus, Serving).finite(catalogs.maintain(server.clone()));
+            let announcing = announce_provisional_status(server.local.clone());
+            list.service("provisional tag", Consensus, Serving).endless(announcing);
+        }
+    }
+
+    fn start_callers(&self, list: &mut Supervisor) {
+        let Self { node, shared, .. } = self;
+        let log = node.callers.clone();
+        list.service("caller record", Requests, Serving).endless(log.clone().run());
         match &node.role {
             RunningRole::Server(server, _) => {
-                list.service("provisional catalog", Consensus, Serving).finite(catalogs.maintain(server.clone()));
-                let announcing = announce_provisional_status(server.local.clone());
-                list.service("provisional tag", Consensus, Serving).endless(announcing);
+                let copies = CallerCopies { log, server: server.local.clone(), takeover: shared.takeover.status() };
+                list.service("caller copies", Requests, Serving).graceful(|stop| copies.run(stop));
             }
             RunningRole::Client(uplink) => {
-                let uplink = uplink.clone();
-                let address = node.advertised.lan.ip();
-                let authorities = node.authorities.clone();
-                let reporting = async move { report_lookups(&uplink, address, &*authorities).await };
-                list.service("lookup reports", Requests, Serving).endless(reporting);
+                let reports = LookupReports { log, uplink: uplink.clone(), authorizer: node.authorities.clone() };
+                list.service("lookup reports", Requests, Serving).graceful(|stop| reports.run(stop));
             }
         }
     }

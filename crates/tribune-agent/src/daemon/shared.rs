@@ -36,7 +36,7 @@ use crate::live_settings::ReloadHandle;
 use crate::logging::LogHandle;
 use crate::protocols::dns_preview::dns_for_ui;
 use crate::protocols::nacos::{NacosAgent, NacosFrontend};
-use crate::protocols::xds::{XDS_PROGRAM, XdsAgent};
+use crate::protocols::xds::XdsAgent;
 use crate::role::RunningRole;
 use crate::server::ServerAgent;
 use crate::takeover::{TakeoverInputs, TakeoverParts};
@@ -144,6 +144,7 @@ impl SharedParts {
             lan_pool: node.lan_pool.clone(),
             local_agent: node.local_agent.clone(),
             security: node.security.clone(),
+            callers: node.callers.clone(),
             tokens: node.tokens.clone(),
             host_name: self.host_name.clone(),
             refused_hosts: self.refused_hosts.clone(),
@@ -197,6 +198,7 @@ impl SharedParts {
             invitations: InvitationEndpoints { enrollment, wan_address: node.advertised.wan },
             sync_requests: self.sync_requests.clone(),
             kv_copies: self.kv_copy_status(server),
+            callers: node.callers.clone(),
             data_dir: settings.data_dir.clone(),
             configured_primary: settings.primary_datacenter.clone(),
             has_retry_join_wan: !settings.cluster.wan.retry_join.is_empty(),
@@ -267,6 +269,7 @@ fn nacos_server(node: &Components, stop: &CancellationToken) -> NacosFrontend {
         pool: node.lan_pool.clone(),
         role: node.role.clone(),
         client: node.security.lan_client(),
+        callers: node.callers.clone(),
     };
     NacosFrontend::new(host, node.local_agent.clone(), stop)
 }
@@ -277,7 +280,7 @@ fn xds_server(node: &Components, takeover: &TakeoverParts, stop: &CancellationTo
         authorizer: node.authorities.authorizer.clone(),
         frontend: node.frontend.clone(),
         tokens: node.tokens.clone(),
-        observer: node.role.lookup_observer(XDS_PROGRAM),
+        callers: node.callers.clone(),
     });
     let resolver = node.role.resolver(takeover.datacenters.clone());
     Arc::new(XdsServer::new(host, resolver, node.frontend.share.clone(), stop.clone()))

@@ -30,6 +30,7 @@ use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
+use tribune_api::clients::WATCH_PROGRAM;
 use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
@@ -53,6 +54,7 @@ use super::request_drain::RequestDrain;
 use super::token_check::PortTokenCheck;
 use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
+use crate::callers::CallerLog;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
@@ -88,6 +90,7 @@ pub(crate) struct HttpFrontend {
     /// The connections and requests without a valid token, on all ports for clients.
     pub(crate) strangers: StrangerLimiter,
     admission: Arc<RequestAdmission>,
+    callers: Arc<CallerLog>,
     listener: ListenerKind,
 }
 
@@ -124,7 +127,12 @@ struct ActiveBackend {
 
 impl HttpFrontend {
     /// Creates a front end that rejects every request until [`HttpFrontend::set_backend`] is called.
-    pub(crate) fn new(tokens: Arc<AgentTokenStore>, authorizer: Arc<dyn Authorizer>, settings: &Settings) -> Self {
+    pub(crate) fn new(
+        tokens: Arc<AgentTokenStore>,
+        authorizer: Arc<dyn Authorizer>,
+        callers: Arc<CallerLog>,
+        settings: &Settings,
+    ) -> Self {
         let admission = Arc::new(RequestAdmission::new(settings.cluster.is_server(), authorizer, tokens.clone()));
         Self {
             active: Arc::new(ArcSwapOption::empty()),
@@ -134,6 +142,7 @@ impl HttpFrontend {
             share: admission.requests.clone(),
             strangers: StrangerLimiter::default(),
             admission,
+            callers,
             listener: ListenerKind::Http,
         }
     }
@@ -210,7 +219,7 @@ impl HttpFrontend {
     /// Converts the front end into an agent for the configured watches, which count as clients of their services.
     pub(crate) fn into_watch_agent(self) -> InProcessAgent {
         self.into_agent(|request| {
-            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
+            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(WATCH_PROGRAM));
         })
     }
 
@@ -327,8 +336,9 @@ impl HttpFrontend {
             return response;
         }
 
-        // 4. Make a stop wait for a write, and name the client before the request can leave this node.
+        // 4. Make a stop wait for a write, count a lookup, and name the client before the request can leave this node.
         let _write = self.drain.track_route(request.method(), route);
+        let _lookup = if self.is_for_nodes() { None } else { self.callers.count_request(route, request) };
         if route.depends_on_client_address() {
             record_client_address(request);
         }
@@ -363,6 +373,7 @@ impl HttpFrontend {
         let response = if self.is_for_nodes() {
             // A node forwards its client's token and origin, so this agent's default token does not apply.
             accept_origin(request);
+            let _lookup = self.callers.count_forwarded(route, request);
             mark_for_balancer(self.send_within_limits(active, request).await)
         } else if let Some(page) = serve_page(active.ui.as_ref(), request) {
             // The web UI has its own sessions. Its API requests run through this pipeline from the start.

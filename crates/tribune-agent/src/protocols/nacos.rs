@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use tribune_core::acl::TokenSecret;
 use tribune_core::ephemeral::{CopiesQuery, FAILOVER_GRACE, InstanceCopy};
+use tribune_core::lookup::{OpenLookup, ServiceUse};
 use tribune_core::{Authority, CallError};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_local::LocalAgent;
@@ -22,6 +23,7 @@ use tribune_net::{Acceptor, FairShare, NodeClient, RequestBody, StrangerLimiter}
 use tribune_rpc::NodeCall;
 
 use crate::acl::agent_tokens::AgentTokenStore;
+use crate::callers::{CallerLog, NACOS};
 use crate::config::settings::AgentTokenPurpose;
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::role::RunningRole;
@@ -52,6 +54,7 @@ pub(crate) struct NacosAgent {
     pub(crate) pool: GossipPool,
     pub(crate) role: RunningRole,
     pub(crate) client: NodeClient,
+    pub(crate) callers: Arc<CallerLog>,
 }
 
 impl NacosFrontend {
@@ -155,6 +158,10 @@ impl NacosHost for NacosAgent {
 
     fn share(&self) -> &FairShare {
         &self.frontend.share
+    }
+
+    fn open_lookup(&self, used: ServiceUse<&str>, client: IpAddr) -> OpenLookup {
+        self.callers.open(used, client, NACOS)
     }
 
     fn find_copies<'a>(

@@ -3,24 +3,21 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointRequest, EndpointSubject};
-use tribune_core::{Authorizer, FoldedName};
-use tribune_dns::ServiceQueryObserver;
+use tribune_core::lookup::{OpenLookup, ServiceUse, UseRoute};
 use tribune_net::{Acceptor, StrangerLimiter};
 use tribune_xds::{XdsHost, XdsServer};
 
 use crate::acl::agent_tokens::AgentTokenStore;
+use crate::callers::{CallerLog, XDS};
 use crate::config::settings::AgentTokenPurpose;
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::live_settings::LiveSettings;
-
-/// The program under which `/v1/tribune/clients` lists xDS clients.
-pub(crate) const XDS_PROGRAM: &str = "xDS";
 
 /// The parts of this node that the xDS server uses.
 pub(crate) struct XdsAgent {
@@ -28,7 +25,7 @@ pub(crate) struct XdsAgent {
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) frontend: HttpFrontend,
     pub(crate) tokens: Arc<AgentTokenStore>,
-    pub(crate) observer: ServiceQueryObserver,
+    pub(crate) callers: Arc<CallerLog>,
 }
 
 /// Serves xDS on all acceptors until `stop`.
@@ -73,7 +70,29 @@ impl XdsHost for XdsAgent {
         self.tokens.subscribe()
     }
 
-    fn count_lookup(&self, service: &str, client: IpAddr) {
-        (self.observer)(&FoldedName::new(service), client, 1, SystemTime::now().into());
+    fn open_lookup(&self, name: &str, client: IpAddr) -> OpenLookup {
+        let subject = self.endpoint_request(Some(name)).subject;
+        service_use(&subject).map(|used| self.callers.open(used, client, XDS)).unwrap_or_default()
+    }
+
+    fn count_query(&self, name: &str, service: &str, client: IpAddr) {
+        let subject = self.endpoint_request(Some(name)).subject;
+        if let Some(used) = service_use(&subject) {
+            self.callers.count(ServiceUse { name: service, route: UseRoute::Query, ..used }, client, XDS, 1);
+        }
+    }
+}
+
+fn service_use(subject: &EndpointSubject) -> Option<ServiceUse<&str>> {
+    match subject {
+        EndpointSubject::Service { criteria, scope, .. } => {
+            Some(ServiceUse { name: &criteria.service, route: UseRoute::Name, scope: scope.label() })
+        }
+        EndpointSubject::Query(name, datacenter) => Some(ServiceUse {
+            name,
+            route: UseRoute::UnresolvedQuery,
+            scope: datacenter.as_deref().unwrap_or_default(),
+        }),
+        EndpointSubject::ServiceNames => None,
     }
 }

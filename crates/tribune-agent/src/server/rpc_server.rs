@@ -32,6 +32,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::ServerAgent;
 use super::bootstrap::BootstrapVoteRequest;
+use crate::callers::CallerLog;
 use crate::config::settings::NodeTrust;
 use crate::identity::ca::rotation::{is_held_by_expelled, respond_with_ca};
 use crate::identity::certificates::issuer::CertificateIssuer;
@@ -59,6 +60,7 @@ pub(crate) struct RpcServer {
     pub(crate) issuer: Option<CertificateIssuer>,
     /// Redeems the invitations of hosts.
     pub(crate) enrollment: Arc<EnrollmentService>,
+    pub(crate) callers: Arc<CallerLog>,
     /// The Nacos server, if its ports are enabled.
     pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Coordinates a migration from Consul.
@@ -192,6 +194,7 @@ impl RpcServer {
                 let request: SecondOpinionRequest = read_message(call, request).await?;
                 encode_message(&Box::pin(self.agent.give_second_opinion(&request)).await)
             }
+            NodeCall::CopyCallers | NodeCall::ReadCallers => Box::pin(self.share_callers(call, request)).await,
             NodeCall::Certificate | NodeCall::HttpsCertificate | NodeCall::AgentAccess => {
                 self.issuer()?.respond(call, request).await
             }
@@ -257,6 +260,13 @@ impl RpcServer {
             _ => return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned())),
         };
         respond_with_ca(call, builtin, &self.agent.replica, request).await
+    }
+
+    async fn share_callers(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        if call == NodeCall::CopyCallers {
+            return encode_message(&self.callers.receive_copy(read_message(call, request).await?));
+        }
+        encode_message(&self.callers.excerpt(&read_message(call, request).await?))
     }
 
     async fn apply_nacos_change(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tribune_agent::operator_socket::{DEFAULT_OPERATOR_SOCKET, probe_operator_socket};
+use tribune_api::clients::COMMAND_PROGRAM;
 use tribune_api::duration_text::DurationPrecision::OneUnit;
 use tribune_api::duration_text::format_duration;
 use tribune_client::circuit_breaker::BreakerThresholds;
@@ -181,6 +182,7 @@ impl ConnectionArguments {
         Ok(Config {
             addresses: vec![address],
             token: self.read_token()?,
+            user_agent: Some(COMMAND_PROGRAM.to_owned()),
             credentials: parse_credentials(std::env::var("CONSUL_HTTP_AUTH").ok().as_deref()),
             tls: self.read_tls_config(std::env::var("CONSUL_HTTP_SSL_VERIFY").ok().as_deref())?,
             retry: retry::RetryPolicy::without_retries(),

@@ -7,7 +7,8 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 use futures::StreamExt;
 use tribune_agent::watch::{RawQuery, WatchFormat, WatchSubject};
-use tribune_client::Client;
+use tribune_api::clients::WATCH_PROGRAM;
+use tribune_client::{Client, Config};
 use tribune_core::parse_bool;
 
 use self::handler::ChildCommand;
@@ -79,7 +80,9 @@ pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
         let response = arguments.scope.query(QUERY_FAILED, query)?;
         return succeed_with(indent_json(&format.format_response(response.get())?));
     };
-    let client = arguments.scope.connection.build_client()?;
+    // Unlike the other commands, a watch with a handler uses the service.
+    let config = arguments.scope.connection.build_config()?;
+    let client = Client::new(Config { user_agent: Some(WATCH_PROGRAM.to_owned()), ..config })?;
     block_on(run_on_changes(&client, arguments.scope.apply_to(query), format, &handler))
 }
 

@@ -445,29 +445,33 @@ async fn server_without_catalog_returns_servfail_not_nxdomain() {
 }
 
 #[tokio::test]
-async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
+async fn a_client_agent_counts_each_way_of_answering_for_a_service() {
     for is_cached in [false, true] {
         let (counted, counts) = std::sync::mpsc::channel();
         let observer: ServiceQueryObserver =
-            Arc::new(move |service, _, count, _| counted.send(format!("{service} {count}")).unwrap());
+            Arc::new(move |used, _, count| counted.send(format!("{}@{} {count}", used.name, used.scope)).unwrap());
         let servers = Servers::new(is_cached, true);
         let on_service_query = Some(observer);
         let sources =
             DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query };
         let handler = handler_for(sources.clone(), LiveDnsConfig::new(config()));
-        for name in ["web.service.consul", "here.query.consul", "web.service.dc2.consul", "here.query.dc2.consul"] {
+        for (name, expected) in [
+            ("web.service.consul", "web@ 1"),
+            ("here.query.consul", "web@ 1"),
+            ("v2.gone.service.consul", "gone@ 1"),
+            ("_web._tcp.service.dc1.consul", "web@dc1 1"),
+            ("web.service.dc2.consul", "web@dc2 1"),
+            ("web.service._all.consul", "web@_all 1"),
+            ("n1.node.consul", ""),
+        ] {
             resolve(&handler, name).await;
-            assert_eq!(
-                counts.try_iter().collect::<String>(),
-                if name.contains("dc2") { "" } else { "web 1" },
-                "{name}"
-            );
+            assert_eq!(counts.try_iter().collect::<String>(), expected, "{name}");
         }
 
         let uncached = handler_for(sources, LiveDnsConfig::new(config()));
         for _ in 0..2 {
             resolve(&uncached, "web.service.consul").await;
         }
-        assert_eq!(counts.try_iter().collect::<Vec<_>>(), ["web 1"; 2]);
+        assert_eq!(counts.try_iter().collect::<Vec<_>>(), ["web@ 1"; 2]);
     }
 }

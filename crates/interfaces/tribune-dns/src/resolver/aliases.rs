@@ -144,6 +144,7 @@ impl DnsResolver {
     /// the local servers are unreachable.
     async fn draft_in_zone(&self, deferred: &DeferredQuery, question: &DnsQuestion) -> Option<AnswerDraft> {
         let Config { zone, authority, .. } = &*deferred.config;
+        self.count_question(question, zone, deferred.peer.ip());
         let state = match needed_topic(question, zone) {
             Some(topic) => self.read_state(&topic, &deferred.config).await?,
             None => self.empty_state.clone(),

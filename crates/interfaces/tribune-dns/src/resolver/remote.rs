@@ -2,16 +2,15 @@
 //! executed prepared queries.
 
 use std::net::IpAddr;
-use std::time::SystemTime;
 
 use tracing::debug;
+use tribune_core::CallError;
 use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, ExtendedDnsError, RemoteDnsTarget, ResponseCode, Zone,
     draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::Lookup;
-use tribune_core::{CallError, FoldedName};
 
 use super::missing_rights::fail_if_unreadable;
 use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver, catalog_unavailable};
@@ -69,11 +68,10 @@ impl DnsResolver {
         let is_search = matches!(lookup.target, RemoteDnsTarget::Search(_));
         // The authority may not be that of the DNS token, and a search also reads the local catalog.
         let lacks_catalog = is_search && self.sources.has_whole_catalog && scope.context.state.is_none();
+        self.count_remote_service(&lookup.target, scope.query.client());
         if !config.may_read_catalog() || lacks_catalog {
+            self.count_executed_query(&lookup.target, None, &config.zone, scope.query.client());
             return Ok(catalog_unavailable(config));
-        }
-        if is_search && let Some(service) = lookup.unknown.dependencies.service() {
-            self.note_questions(service, scope, 1);
         }
 
         // This runs on the thread that reads queries, so it may use only records that need no wait.
@@ -81,7 +79,7 @@ impl DnsResolver {
         let cached = wanted.and_then(|wanted| self.sources.remote.cached(&wanted, &config.authority));
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
         let records = usable_records(records, config);
-        self.note_prepared_query(&lookup, &records, &config.zone, scope.query.client());
+        self.count_executed_query(&lookup.target, Some(&records), &config.zone, scope.query.client());
         // A prepared query's result also depends on its definition and on the client, which no version covers.
         // Nor does one cover the local names below the queried one.
         let is_cacheable = !lookup.is_prepared_query() && !lookup.unknown.is_empty_non_terminal;
@@ -112,9 +110,9 @@ impl DnsResolver {
             return lookup.unknown.clone();
         };
         let fetched = self.sources.remote.resolve(&wanted, &config.authority).await;
+        self.count_executed_query(&lookup.target, fetched.as_ref().ok(), &config.zone, deferred.peer.ip());
         match fetched {
             Ok(records) => {
-                self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
                 let records = usable_records(records, config);
                 self.note_search(lookup, &records);
                 draft_remote(config, lookup, &records, deferred.source)
@@ -144,16 +142,6 @@ impl DnsResolver {
             && let Some(part) = records.parts.last()
         {
             recorder.note_source(&lookup.question, &part.datacenter);
-        }
-    }
-
-    /// Records a question for a prepared query of the local datacenter as one for the query's service.
-    fn note_prepared_query(&self, lookup: &RemoteDnsQuestion, records: &FederatedRecords, zone: &Zone, client: IpAddr) {
-        if let Some(query) = records.parts.first().and_then(|part| part.query.as_ref())
-            && matches!(&lookup.target, RemoteDnsTarget::Datacenter { datacenter: dc, .. } if *dc == zone.datacenter)
-            && let Some(observe) = &self.sources.on_service_query
-        {
-            observe(&FoldedName::new(&query.service.service), client, 1, SystemTime::now().into());
         }
     }
 }

@@ -31,7 +31,6 @@ use crate::read::response_cache::{
     FilteredJson, RenderedJson, RenderedResponse, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
 use crate::read::shared_rendering::RenderingSource;
-use crate::service_clients::ServiceClients;
 
 pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
 pub(crate) const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
@@ -100,7 +99,6 @@ pub(crate) struct DatacenterContext {
     pub(crate) replica: Replica,
     pub(crate) discovery: DiscoveryCatalog,
     pub(crate) authorizer: Arc<dyn Authorizer>,
-    pub(crate) service_clients: Arc<ServiceClients>,
     /// Writes snapshot archives, fairly across clients and without delaying large responses.
     pub(crate) archive_pool: Arc<RenderingPool>,
     /// Large archives are restored one at a time.
@@ -117,12 +115,7 @@ pub(crate) struct DatacenterContext {
 }
 
 impl DatacenterContext {
-    pub(crate) fn new(
-        replica: Replica,
-        authorizer: Arc<dyn Authorizer>,
-        service_clients: Arc<ServiceClients>,
-        config: DatacenterApiConfig,
-    ) -> Self {
+    pub(crate) fn new(replica: Replica, authorizer: Arc<dyn Authorizer>, config: DatacenterApiConfig) -> Self {
         let cache = ResponseCache::new(config.rendered_bytes_max);
         let jitter = WaitJitter::new(config.seed);
         Self {
@@ -130,7 +123,6 @@ impl DatacenterContext {
             discovery: replica.discovery(),
             replica,
             authorizer,
-            service_clients,
             archive_pool: Arc::new(RenderingPool::new(ARCHIVE_WRITERS_MAX)),
             restore_permit: Semaphore::new(1),
             session_query_permit: Semaphore::new(1),

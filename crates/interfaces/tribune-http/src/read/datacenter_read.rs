@@ -67,7 +67,7 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
             wants_base: parts.extensions.get::<MirrorBaseRequest>().is_some(),
             takes_gzip: takes_gzip(&parts.headers),
             cache_control,
-            client: ReadingClient::of(&parts.extensions, &parts.headers),
+            client: ReadingClient::of(&parts.headers),
             planned_entry: OnceLock::new(),
         };
         Ok(Self { context, query, requested, parsed })
@@ -254,7 +254,6 @@ impl DatacenterRead {
         mut query: CacheableQuery,
         render: Renderer,
     ) -> Result<CachedRendering, Error> {
-        let _waiting = query.service().and_then(|service| self.note_service_client(service));
         self.dc.execute_query(&mut query, &self.options, state, render).await
     }
 }

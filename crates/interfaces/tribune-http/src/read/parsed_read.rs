@@ -9,13 +9,12 @@ use tribune_api::ApiError;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::headers::CacheControl;
 use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
-use tribune_core::{Authority, DatacenterName, FoldedName, Index, Topic};
+use tribune_core::{Authority, DatacenterName, Index, Topic};
 
 use crate::read::options::EffectiveReadOptions;
 use crate::read::reading_client::ReadingClient;
 use crate::read::response_cache::{ResponseCacheEntry, ResponseKey};
 use crate::server_context::ServerContext;
-use crate::service_clients::{ServiceClient, WaitingServiceClient};
 
 /// Who reads, and on which terms.
 pub(crate) struct ParsedRead {
@@ -49,12 +48,6 @@ impl ParsedRead {
         let is_fresh = !control.must_revalidate && control.max_age.is_some_and(|max| age <= max);
         let is_strict = control.must_revalidate || control.max_age.is_some();
         is_fresh || control.stale_if_error.map_or(!is_strict, |max| age <= max)
-    }
-
-    /// Counts this request for a local service. A blocking query counts as waiting until the result is dropped.
-    pub(crate) fn note_service_client(&self, service: &FoldedName) -> Option<WaitingServiceClient> {
-        let client = self.client.note_request(&self.dc.service_clients, service);
-        if self.options.index > Index(0) { client.map(ServiceClient::wait) } else { None }
     }
 
     /// Returns the source of remote instances. Their datacenter counts the read as a use, unless it is the web UI's.

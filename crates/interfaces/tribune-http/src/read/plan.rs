@@ -118,7 +118,7 @@ impl ReadPlan {
             takes_gzip: takes_gzip(request.headers()),
             // A request with this header never has a plan.
             cache_control: None,
-            client: ReadingClient::of(request.extensions(), request.headers()),
+            client: ReadingClient::of(request.headers()),
             planned_entry: OnceLock::new(),
         };
         Some(RepeatedRead { plan: self.clone(), entry: plan.entry.upgrade()?, read })
@@ -140,9 +140,6 @@ impl RepeatedRead {
             PlanSource::Local { query, render, finish } => {
                 query.check_caller(&read.options.authority)?;
                 let state = read.dc.read_state(&read.options).await?;
-                if let Some(service) = query.service() {
-                    read.client.note_request(&read.dc.service_clients, service);
-                }
                 let cached = read.dc.execute_with_entry(self.entry, query, &read.options, state, render).await?;
                 let mut response = read.dc.to_response(&cached, &read.options, read.takes_gzip).await;
                 finish(&mut response);

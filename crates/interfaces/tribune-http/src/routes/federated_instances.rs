@@ -123,7 +123,6 @@ impl InstanceListing {
 
     /// Responds for a sameness group, or else for all datacenters.
     async fn respond_combined(self: Arc<Self>, read: &DatacenterRead, scope: SearchScope) -> Result<Response, Error> {
-        let _waiting = read.note_service_client(&self.service);
         let evaluate = |state, caller| self.evaluate(read, &scope, state, caller);
         let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
         Ok(response.into_response_at(read, index).await)

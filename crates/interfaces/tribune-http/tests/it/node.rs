@@ -224,8 +224,7 @@ impl TestNode {
         let others = Arc::new(Others::default());
         let node = AgentApiConfig { name, waits: config.waits, seed: 7 };
         let authorizer = authorizer(&replica);
-        let clients = Arc::new(tribune_http::ServiceClients::new(replica.clone(), [127, 0, 0, 1].into()));
-        let of_datacenter = datacenter_router(replica.clone(), others.clone(), authorizer.clone(), clients, config);
+        let of_datacenter = datacenter_router(replica.clone(), others.clone(), authorizer.clone(), config);
         let router = agent_router(agent, Arc::new(Process), authorizer.clone(), node).merge(of_datacenter);
         let router = router.merge(event_router(Arc::new(Post::default())));
         let header = (HeaderName::from_static("x-house"), HeaderValue::from_static("green"));

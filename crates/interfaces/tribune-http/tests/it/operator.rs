@@ -80,6 +80,18 @@ fn server(id: &str, is_leader: bool) -> ServerHealth {
 }
 
 impl ServerOperations for Others {
+    fn recent_clients(&self, _: Option<&tribune_core::FoldedName>) -> Vec<tribune_api::clients::RequestedServiceBody> {
+        Vec::new()
+    }
+
+    fn list_callers<'a>(
+        &'a self,
+        _: &'a tribune_core::FoldedName,
+        _: std::time::Duration,
+    ) -> BoxFuture<'a, tribune_api::callers::CallersBody> {
+        Box::pin(async { tribune_api::callers::CallersBody::default() })
+    }
+
     fn is_leader(&self) -> bool {
         !self.follows.load(Ordering::Relaxed)
     }

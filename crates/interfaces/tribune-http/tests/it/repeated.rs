@@ -31,25 +31,6 @@ async fn each_change_is_seen_by_the_next_request() {
 }
 
 #[tokio::test]
-async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() {
-    let node = TestNode::start().await;
-    let request_from = |host: u8| node.request(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
-    for host in 1..=2 {
-        assert_eq!(request_from(host).await.text(), "[]");
-    }
-    node.put_ok("/v1/catalog/register", &registration("web", 80).to_string()).await;
-    for host in 3..=5 {
-        assert_eq!(request_from(host).await.status, 200);
-    }
-
-    let report = node.get("/v1/tribune/clients?service=web").await.json();
-    let clients = report["Services"][0]["Clients"].as_array().unwrap();
-    let mut addresses: Vec<_> = clients.iter().map(|client| client["Address"].as_str().unwrap()).collect();
-    addresses.sort_unstable();
-    assert_eq!(addresses, ["10.0.0.3", "10.0.0.4", "10.0.0.5"]);
-}
-
-#[tokio::test]
 async fn headers_are_evaluated_on_every_request() {
     let node = TestNode::start().await;
     for _ in 0..2 {

@@ -84,6 +84,12 @@ pub enum AgentFinding {
         /// The datacenter that writes them.
         source: String,
     },
+    /// It cannot save its record of callers.
+    CallersNotSaved,
+    /// It has recently started with a damaged record of callers.
+    CallersDamaged,
+    /// A limit has recently kept a caller out of its record.
+    CallersDropped,
     /// It has a problem whose details are only for its own callers.
     LocalProblem {
         /// The kind of that problem.

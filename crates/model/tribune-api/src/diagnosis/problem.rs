@@ -134,6 +134,8 @@ pub enum ProblemKind {
     BackupOutdated,
     /// A server keeps fewer backups than it should, because their disk has no room for more.
     BackupsPruned,
+    /// An agent cannot save its record of callers, has found it damaged, or has reached its limit.
+    CallerRecord,
     /// An agent's last request to `alerts.webhook` has failed.
     WebhookFailing,
     /// A server has no `alerts.webhook`, although another agent has one.

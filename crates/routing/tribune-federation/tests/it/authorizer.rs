@@ -246,16 +246,17 @@ async fn a_report_of_lookups_requires_write_access_to_the_node() {
         });
 
         let node = NodeName::new("agent-1").unwrap();
-        let uplink =
-            Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
+        let config = ForwardingConfig::default();
+        let uplink = Uplink::new(dc("dc1"), node.clone(), world.transport("dc1"), world.discovery("dc1"), config);
         let token = Authority::Bearer(TokenSecret::new("known"));
-        let report = async || uplink.report_lookups([10, 0, 0, 1].into(), &token).await;
-        assert!(report().await.is_ok() && world.sent().is_empty(), "an empty report was sent");
-
-        for program in ["DNS", "datacenter dc2"] {
-            uplink.count_lookups(&tribune_core::FoldedName::new("web"), [127, 0, 0, 1].into(), program, 2);
-        }
-        assert_eq!(report().await.is_ok(), !expected.is_empty());
+        let client = |program: &str| tribune_rpc::calls::ReportedClient {
+            service: tribune_core::FoldedName::new("web"),
+            address: [10, 0, 0, 1].into(),
+            program: program.into(),
+        };
+        let counts = vec![(client("DNS"), 2), (client("datacenter dc2"), 2)];
+        let report = tribune_rpc::calls::ClientReport { node, counts, page: None };
+        assert_eq!(uplink.report_lookups(&report, &token).await.is_ok(), !expected.is_empty());
         assert_eq!(reports.try_iter().collect::<String>(), expected);
     }
 }

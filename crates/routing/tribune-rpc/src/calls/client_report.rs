@@ -1,9 +1,10 @@
-//! The request of `/rpc/clients`: the service lookups that a client agent has answered by itself.
+//! The request of `/rpc/clients`: the service lookups that a client agent has received.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+use tribune_api::caller_record::CallerPage;
 use tribune_core::{FoldedName, NodeName};
 
 /// Maximum number of entries in a report: more pairs of service and client than a host has in a few seconds.
@@ -14,8 +15,11 @@ pub const REPORTED_CLIENTS_MAX: usize = 1024;
 pub struct ClientReport {
     /// The reporting node.
     pub node: NodeName,
-    /// The number of lookups by each client.
+    /// The number of lookups by each client, from or for version 0.1. It goes when support for that version ends.
     pub counts: Vec<(ReportedClient, u32)>,
+    /// The changes to the node's record of callers, which replace `counts`.
+    #[serde(default)]
+    pub page: Option<CallerPage>,
 }
 
 /// A program on a host that looks up a service.

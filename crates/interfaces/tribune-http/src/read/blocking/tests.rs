@@ -33,8 +33,7 @@ async fn datacenter_of(adjust: impl FnOnce(Config) -> Config) -> Arc<DatacenterC
     };
     let replica = Replica::start(adjust(Config::new(ReplicaStorage::Memory, server))).await.unwrap();
     let name = tribune_core::DatacenterName::new("dc1").unwrap();
-    let clients = Arc::new(ServiceClients::new(replica.clone(), [127, 0, 0, 1].into()));
-    Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), clients, DatacenterApiConfig::new(name, 7)))
+    Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), DatacenterApiConfig::new(name, 7)))
 }
 
 /// Registers the service with this port and check output.

@@ -122,7 +122,6 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let (mut state, mut caller) = read.read_authorized().await?;
     let mut query = find_query_for(&state, name, &read.query)?;
     let mut authority = executing_authority(read, &query, &caller).await?;
-    let _client = read.note_service_client(&FoldedName::new(&query.service.service));
     let seen = read.options.index;
     let is_unchanged = seen > Index(0) && query_topics(&query).visible_index(state.view(&authority)) <= seen;
     if is_unchanged && stays_local(read, &state, &query)? {

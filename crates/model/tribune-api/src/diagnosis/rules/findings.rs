@@ -43,6 +43,23 @@ impl Diagnosis<'_> {
                     AgentFinding::ChecksNotRun { reason, count, node } => {
                         self.check_unchecked(agent, *reason, *count, node)
                     }
+                    AgentFinding::CallersNotSaved => {
+                        let what =
+                            format!("{agent} cannot save its record of callers, and would lose it in a restart.");
+                        let next = format!("On {agent}, make room in data_dir. The agent's log has the error.");
+                        self.warn(Kind::CallerRecord, agent, &what, &next);
+                    }
+                    AgentFinding::CallersDamaged => {
+                        let what = format!("{agent} has found its record of callers damaged, and has begun a new one.");
+                        let next = "Check that host's disk. `tribune callers` says whether lookups are missing.";
+                        self.warn(Kind::CallerRecord, agent, &what, next);
+                    }
+                    AgentFinding::CallersDropped => {
+                        let what = format!("{agent} has left callers out of its record, which is at a limit.");
+                        let next = "Look for a client that looks up random names: the agent's log has its address. \
+                                    `tribune callers` says whether a service is affected.";
+                        self.warn(Kind::CallerRecord, agent, &what, next);
+                    }
                     // The first is no problem, and `check_kv_copies` reports the others.
                     AgentFinding::ExternalChecksRun { .. }
                     | AgentFinding::KvCopyFrozen { .. }

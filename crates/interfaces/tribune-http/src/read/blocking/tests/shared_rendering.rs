@@ -14,8 +14,7 @@ pub(super) async fn datacenter_with_acls(default: DefaultPolicy) -> Arc<Datacent
     let open = datacenter().await;
     let scope = AccessScope { datacenter: open.config.name.clone(), default };
     let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(open.replica.clone()), scope));
-    let clients = Arc::clone(&open.service_clients);
-    Arc::new(DatacenterContext::new(open.replica.clone(), authorizer, clients, open.config.clone()))
+    Arc::new(DatacenterContext::new(open.replica.clone(), authorizer, open.config.clone()))
 }
 
 pub(super) async fn apply(dc: &DatacenterContext, command: Command) {
