@@ -30,6 +30,7 @@ mod start_context;
 // The components of a node.
 mod acl;
 pub mod backup;
+mod callers;
 mod gossip;
 mod identity;
 mod leader;

@@ -19,6 +19,7 @@ mod acl;
 mod agent;
 mod alerts;
 mod backup;
+mod callers;
 mod catalog;
 mod completion;
 mod config;
@@ -95,6 +96,7 @@ enum TribuneCommand {
     Alerts(alerts::AlertsCommand),
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    Callers(callers::CallersArguments),
     #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
     Completion(completion::CompletionArguments),
@@ -164,6 +166,7 @@ impl TribuneCommand {
             Self::Agent(arguments) => agent::run(arguments),
             Self::Alerts(command) => alerts::run(&command),
             Self::Backup(command) => backup::run(&command),
+            Self::Callers(arguments) => callers::run(&arguments),
             Self::Catalog(command) => catalog::run(&command),
             Self::Completion(arguments) => completion::run(&arguments, build_command_tree()),
             Self::Config(command) => config::run(&command),

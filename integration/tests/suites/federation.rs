@@ -7,6 +7,7 @@
 mod acl;
 mod ca_rotation;
 mod cache;
+pub(crate) mod callers;
 mod clocks;
 mod copied_disks;
 mod drain;

@@ -1,5 +1,6 @@
 //! Old and new servers interoperate during a rolling upgrade and after a rollback.
 
+mod callers;
 mod key_replication;
 mod released_hosts;
 mod traffic_rules;

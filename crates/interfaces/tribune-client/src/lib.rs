@@ -50,6 +50,7 @@ pub mod snapshot;
 pub mod acl;
 pub mod agent;
 pub mod ca;
+pub mod callers;
 pub mod catalog;
 pub mod config_entry;
 pub mod coordinate;

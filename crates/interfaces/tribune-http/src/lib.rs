@@ -24,7 +24,6 @@ mod forwarding;
 mod key_queues;
 mod server_context;
 mod server_operations;
-mod service_clients;
 mod service_context;
 
 mod http_service;
@@ -54,7 +53,6 @@ pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};
 pub use server_operations::{InvitationEndpoint, KeyringCommand, ServerOperations};
-pub use service_clients::ServiceClients;
 
 use extract::Guarded;
 use middleware::route_layer::guard_routes;
@@ -90,16 +88,16 @@ pub fn datacenter_router(
     replica: Replica,
     server: Arc<dyn ServerOperations>,
     authorizer: Arc<dyn Authorizer>,
-    service_clients: Arc<ServiceClients>,
     config: DatacenterApiConfig,
 ) -> Router {
-    let dc = Arc::new(DatacenterContext::new(replica, authorizer, service_clients, config));
+    let dc = Arc::new(DatacenterContext::new(replica, authorizer, config));
     let context = ServerContext { dc, server, lock_queues: Default::default() };
     let routes = catalog::routes()
         .merge(health::routes())
         .merge(status::routes())
         .merge(summary::routes())
         .merge(clients::routes())
+        .merge(routes::callers::routes())
         .merge(routes::servers::routes())
         .merge(routes::state_size::routes())
         .merge(routes::traffic::routes())

@@ -4,6 +4,7 @@ pub(crate) mod acl;
 pub(crate) mod agent;
 pub(crate) mod backup_secret;
 pub(crate) mod ca_roots;
+pub(crate) mod callers;
 pub(crate) mod catalog;
 pub(crate) mod clients;
 pub(crate) mod config_entry;

@@ -38,6 +38,8 @@ pub mod acl;
 pub mod agent;
 pub mod backup_secret;
 pub mod ca;
+pub mod caller_record;
+pub mod callers;
 pub mod catalog;
 pub mod clients;
 pub mod config_entry;

@@ -186,6 +186,8 @@ pub enum RouteKind {
     ServiceInstances,
     /// As `ServiceInstances`, and supports `?sameness-group`.
     ServiceHealth,
+    /// Lists the checks or the mesh instances of the service that the rest of the path names.
+    ServiceDetails,
     /// Summarizes all services. The mirror can serve its brief form.
     ServiceOverview,
     /// Creates a session, by default for the node at which the request entered.

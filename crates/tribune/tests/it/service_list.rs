@@ -21,6 +21,7 @@ const ON_EVERY_AGENT: &[&str] = &[
     "replaced states",
     "sync lag tag",
     "provisional targets",
+    "caller record",
     "readiness",
     "metrics",
     "recursors",
@@ -46,6 +47,7 @@ const ON_A_SERVER: &[&str] = &[
     "alerts",
     "provisional catalog",
     "provisional tag",
+    "caller copies",
     "takeover coordinator",
 ];
 const ON_A_FEDERATED_SERVER: &[&str] = &[

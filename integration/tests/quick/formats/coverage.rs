@@ -33,7 +33,9 @@ const RECORD_ENUMS: [(&str, &str); 4] = [
 const STORING_CRATES: [&str; 5] = ["agent", "gossip", "history", "local", "raft"];
 
 /// The names that need no fixture.
-const EXEMPT_FILES: [&str; 3] = [
+const EXEMPT_FILES: [&str; 4] = [
+    // No agent reads it.
+    "callers.damaged",
     // A socket.
     "operator.sock",
     // An operator writes it.

@@ -130,6 +130,7 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/history?kind=acl", "", "acl: r", Redacted("ObjectID")),
     ("GET /v1/tribune/datacenters", "", "operator: r", Redacted("ClusterID")),
     ("GET /v1/tribune/clients", "", "node: r", Refused),
+    ("GET /v1/tribune/callers?service=db", "", "node: r, service:db r", Refused),
     ("PUT /v1/tribune/maintenance?node=far&enable=false", "", "node:far w", Refused),
     ("PUT /v1/tribune/maintenance?node=far&service-id=db-1&enable=false", "", "service:db w", Refused),
     ("GET /v1/tribune/servers", "", "operator: r", Redacted("DataBytes")),

@@ -11,8 +11,8 @@ use super::ResponseFilter::{ByResource, ConfigKind, Discovery, KeyPrefix, Unfilt
 use super::ResponseReuse::{Cached, Never, Shared};
 use super::RouteAccess::{self, AclWriteOrFirst, ByName, Needs, Open, OwnNode};
 use super::RouteKind::{
-    AgentCaRoots, History, Leave, Liveness, Ordinary, Readiness, ServiceHealth, ServiceInstances, ServiceList,
-    ServiceOverview, SessionCreate, SessionRenew, Snapshot, Takeover,
+    AgentCaRoots, History, Leave, Liveness, Ordinary, Readiness, ServiceDetails, ServiceHealth, ServiceInstances,
+    ServiceList, ServiceOverview, SessionCreate, SessionRenew, Snapshot, Takeover,
 };
 use super::RouteSubject::{Catalog, Identity, Other, PreparedQuery, Process, Summary};
 use super::ServedBy::{AnyNode, LocalServer, OwnAgent, Receiver, Server};
@@ -120,16 +120,16 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/catalog/nodes"                         CATALOG [ByName];
     "/v1/catalog/services"                      CATALOG [ByName] wan: ExportedList, kind: ServiceList;
     "/v1/catalog/service/{*name}"               CATALOG [ByName] wan: ExportedService, kind: ServiceInstances;
-    "/v1/catalog/connect/{*name}"               CATALOG [ByName];
+    "/v1/catalog/connect/{*name}"               CATALOG [ByName] kind: ServiceDetails;
     "/v1/catalog/node/{*name}"                  CATALOG [ByName];
     "/v1/catalog/node-services/{*name}"         CATALOG [ByName];
     "/v1/catalog/gateway-services/{*name}"      CATALOG [ByName];
     "/v1/catalog/register"                      CATALOG [ByName];
     "/v1/catalog/deregister"                    CATALOG [ByName];
     "/v1/health/service/{*name}"                CATALOG [ByName] wan: ExportedService, kind: ServiceHealth;
-    "/v1/health/connect/{*name}"                CATALOG [ByName];
+    "/v1/health/connect/{*name}"                CATALOG [ByName] kind: ServiceDetails;
     "/v1/health/ingress/{*name}"                CATALOG [ByName];
-    "/v1/health/checks/{*name}"                 CATALOG [ByName] wan: ExportedService;
+    "/v1/health/checks/{*name}"                 CATALOG [ByName] wan: ExportedService, kind: ServiceDetails;
     "/v1/health/node/{*name}"                   CATALOG [ByName];
     "/v1/health/state/{*status}"                CATALOG [ByName];
     "/v1/coordinate/datacenters"                SERVER  [Open] served_by: LocalServer;
@@ -146,6 +146,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/locks"                         CACHED  [ByName] filter: ByResource(Key);
     // Client addresses are as sensitive as node addresses.
     "/v1/tribune/clients"                       CACHED  [Needs(Node, Read)];
+    "/v1/tribune/callers"                       SERVER  [Needs(Node, Read)] served_by: LocalServer, filter: Discovery;
     "/v1/tribune/maintenance"                   CACHED  [ByName];
     "/v1/tribune/lease/{*node}"                 CACHED  [ByName];
     "/v1/tribune/leases"                        CACHED  [ByName] filter: Discovery;

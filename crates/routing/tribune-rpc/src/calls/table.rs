@@ -146,6 +146,10 @@ node_calls! {
     Nacos: "/rpc/nacos", SERVERS, Write, 128 * KIB;
     /// Probes an external check that has failed on the leader. The longest names of a node and a check fit.
     SecondOpinion: "/rpc/second-opinion", SERVERS, Read, 4 * KIB;
+    /// Passes a page of the record of callers to another server. Merging it again changes nothing.
+    CopyCallers: "/rpc/copy-callers", SERVERS, Read, MIB;
+    /// Returns what the server's record of callers has about a service.
+    ReadCallers: "/rpc/read-callers", SERVERS, Read, KIB;
 
     /// Returns the server's ID.
     Identity: "/rpc/identity", NODES, Read, KIB;
@@ -157,7 +161,7 @@ node_calls! {
     TakeoverCommand: "/rpc/takeover-command", NODES, Write, 64 * KIB;
     /// Returns the copies of Nacos instances that a client agent is about to register. A batch of the longest IDs fits.
     InstanceCopies: "/rpc/instance-copies", NODES, Read, MIB;
-    /// Reports the service lookups that a client agent has answered from its caches.
+    /// Reports the service lookups that a client agent has received.
     ReportClients: "/rpc/clients", NODES, Write, REPORTED_CLIENTS_MAX * KIB;
     /// Proposes a write command.
     Propose: "/rpc/propose", NODES, Write, 8 * MIB;

@@ -20,6 +20,8 @@ const EXAMPLES: &[&str] = &[
     "backup save dc1.backup",
     "backup save -dir=/mnt/backups -keep=30",
     "backup verify -secret-file=dc1.secret dc1.backup",
+    "callers web",
+    "callers -since=30d -format=json web",
     "catalog nodes -service=web",
     "catalog register -node=rds-1 -name=db -address=10.20.0.5 -port=5432",
     "catalog services -tags -datacenter=dc2",

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Diagnostic commands",
         &["status", "health", "history", "alerts", "members", "monitor", "info", "rtt", "debug", "troubleshoot"],
     ),
-    ("Service commands", &["catalog", "services", "maint", "traffic", "query", "config", "xds"]),
+    ("Service commands", &["catalog", "services", "maint", "traffic", "callers", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
     (
