@@ -47,11 +47,14 @@ pub(super) struct CountedSender<'a> {
 /// Returns whether a service exists, or `None` on an agent that cannot tell.
 type ServiceCheck = Box<dyn Fn(&str) -> Option<bool> + Send + Sync>;
 
+/// Counters with their hashes.
+type CounterBucket = ArcSwap<Vec<(u64, Arc<CallerCounter>)>>;
+
 /// The lookups since the last sweep.
 pub(super) struct LookupTally {
     hasher: RandomState,
-    /// The counters with their hashes. A bucket is replaced as a whole, under the lock of `changes`.
-    buckets: Vec<ArcSwap<Vec<(u64, Arc<CallerCounter>)>>>,
+    /// A bucket is replaced as a whole, under the lock of `changes`.
+    buckets: Vec<CounterBucket>,
     counters: AtomicUsize,
     changes: Mutex<TallyChanges>,
     exists: ServiceCheck,
@@ -210,7 +213,7 @@ impl LookupTally {
         swept
     }
 
-    fn retire_idle(&self, bucket: &ArcSwap<Vec<(u64, Arc<CallerCounter>)>>, now: Timestamp, retention: Duration) {
+    fn retire_idle(&self, bucket: &CounterBucket, now: Timestamp, retention: Duration) {
         let mut changes = self.changes.lock();
         let (idle, kept): (Vec<_>, _) = bucket.load().iter().cloned().partition(|(_, it)| it.is_idle(now, retention));
         bucket.store(Arc::new(kept));
@@ -221,7 +224,7 @@ impl LookupTally {
         }
     }
 
-    fn bucket(&self, hash: u64) -> &ArcSwap<Vec<(u64, Arc<CallerCounter>)>> {
+    fn bucket(&self, hash: u64) -> &CounterBucket {
         &self.buckets[hash as usize % BUCKETS]
     }
 
@@ -233,7 +236,7 @@ impl LookupTally {
     fn hash(&self, used: ServiceUse<&str>, sender: CountedSender<'_>) -> u64 {
         let mut hasher = self.hasher.build_hasher();
         for chunk in used.name.as_bytes().chunks(8).chain(used.scope.as_bytes().chunks(8)) {
-            hasher.write_u64(chunk.iter().fold(0, |word, byte| word << 8 | u64::from(byte.to_ascii_lowercase())));
+            hasher.write_u64(chunk.iter().fold(0, |word, byte| (word << 8) | u64::from(byte.to_ascii_lowercase())));
         }
         (sender.address, sender.program, sender.agent).hash(&mut hasher);
         hasher.finish()

@@ -2,7 +2,6 @@
 
 use http::Request;
 use serde_json::{Value, json};
-use tribune_net::ClientAddress;
 
 use crate::acl::{bootstrap, start};
 use crate::node::TestNode;
