@@ -23,6 +23,7 @@ pub use tribune_api::acl::{
 };
 
 pub use binding_rule::binding_rules_of;
+pub use explanation::AccessCheck;
 pub use login::LoginRequest;
 pub use refusals::{RefusalBody, RefusalsBody, refusals};
 pub use templated_policy::{templated_policies, templated_policy};

@@ -10,6 +10,7 @@ use crate::catalog::{NodeBody, NodeService};
 use crate::client::Client;
 use crate::error::Error;
 use crate::health::HealthCheck;
+use crate::kv::KvPair;
 use crate::request::ApiRequest;
 
 /// One operation of a transaction.
@@ -20,6 +21,18 @@ pub struct TxnOperation(Value);
 #[serde(rename_all = "PascalCase")]
 struct RejectedTxn {
     errors: Vec<TxnFailure>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReadKeysBody {
+    results: Option<Vec<ReadKeyBody>>,
+}
+
+#[derive(Deserialize)]
+struct ReadKeyBody {
+    #[serde(rename = "KV")]
+    entry: KvPair,
 }
 
 impl TxnOperation {
@@ -59,6 +72,29 @@ impl TxnOperation {
         Self(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}))
     }
 
+    /// Removes a node with everything on it, if it still has this modify index.
+    pub fn compare_and_delete_node(node: &str, index: u64) -> Self {
+        Self(json!({"Node": {"Verb": "delete-cas", "Node": {"Node": node, "ModifyIndex": index}}}))
+    }
+
+    /// Writes an instance on an existing node if it still has this modify index. With 0, it must not exist.
+    pub fn compare_and_set_service(node: &str, service: &NodeService, index: u64) -> Self {
+        let mut fields = json!(service);
+        fields["ModifyIndex"] = index.into();
+        fields["Connect"] = json!({"Native": service.connect_native});
+        Self(json!({"Service": {"Verb": "cas", "Node": node, "Service": fields}}))
+    }
+
+    /// Removes an instance with its checks, if it still has this modify index.
+    pub fn compare_and_delete_service(node: &str, id: &str, index: u64) -> Self {
+        Self(json!({"Service": {"Verb": "delete-cas", "Node": node, "Service": {"ID": id, "ModifyIndex": index}}}))
+    }
+
+    /// Removes a check.
+    pub fn delete_check(node: &str, id: &str) -> Self {
+        Self(json!({"Check": {"Verb": "delete", "Check": {"Node": node, "CheckID": id}}}))
+    }
+
     /// Removes an instance with its checks.
     pub fn delete_service(node: &str, id: &str) -> Self {
         Self(json!({"Service": {"Verb": "delete", "Node": node, "Service": {"ID": id}}}))
@@ -79,8 +115,27 @@ impl Client {
     /// Applies up to [`OPERATIONS_MAX`] operations atomically. Returns the failures if it was rolled back, and an empty
     /// list if it was committed.
     pub async fn transact(&self, operations: &[TxnOperation]) -> Result<Vec<TxnFailure>, Error> {
+        self.transact_in(operations, None).await
+    }
+
+    /// Reads up to [`OPERATIONS_MAX`] keys from one state that a quorum has confirmed. Omits those that do not exist or
+    /// that the token may not read. Fails with status 409 if the values are too large for one response.
+    pub async fn read_keys(&self, keys: &[&str], datacenter: Option<&str>) -> Result<Vec<KvPair>, Error> {
+        let body: Vec<Value> = keys.iter().map(|key| json!({"KV": {"Verb": "get-or-empty", "Key": key}})).collect();
+        let request = ApiRequest::put(&["txn"]).with_parameter("consistent", "").with_json(&body)?;
+        let read: ReadKeysBody = self.send_change_and_decode(&request.in_datacenter(datacenter)).await?;
+        let entries = read.results.into_iter().flatten().map(|result| result.entry);
+        Ok(entries.filter(|entry| entry.modify_index != 0).collect())
+    }
+
+    /// Like [`Client::transact`], in `datacenter` or that of the agent.
+    pub async fn transact_in(
+        &self,
+        operations: &[TxnOperation],
+        datacenter: Option<&str>,
+    ) -> Result<Vec<TxnFailure>, Error> {
         let body: Vec<&Value> = operations.iter().map(|operation| &operation.0).collect();
-        match self.send_change(&ApiRequest::put(&["txn"]).with_json(&body)?).await {
+        match self.send_change(&ApiRequest::put(&["txn"]).with_json(&body)?.in_datacenter(datacenter)).await {
             Err(Error::Refused { status: 409, message }) => match serde_json::from_str::<RejectedTxn>(&message) {
                 Ok(rejected) if !rejected.errors.is_empty() => Ok(rejected.errors),
                 _ => Err(Error::Refused { status: 409, message }),

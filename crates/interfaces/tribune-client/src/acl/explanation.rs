@@ -1,8 +1,7 @@
 //! Explanations of why a token is allowed or denied an operation.
 
 use http::Method;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 
 use super::{AclExplainRequest, AclExplanation};
 use crate::client::Client;
@@ -16,22 +15,44 @@ struct AuthorizationVerdict {
     allow: bool,
 }
 
+/// A permission to check with [`Client::authorize`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct AccessCheck {
+    /// The resource, such as `key` or `operator`.
+    pub resource: &'static str,
+    /// The name, which is empty for a resource without names.
+    pub segment: String,
+    /// `read`, `write`, or for keys `list` or `write-prefix`.
+    pub access: &'static str,
+}
+
+impl AccessCheck {
+    /// Creates a check.
+    pub fn new(resource: &'static str, segment: &str, access: &'static str) -> Self {
+        Self { resource, segment: segment.to_owned(), access }
+    }
+}
+
 impl Client {
+    /// Returns for each of at most 64 permissions whether the client's own token has it. Fails with status 401 if ACLs
+    /// are disabled.
+    pub async fn authorize(&self, checks: &[AccessCheck], datacenter: Option<&str>) -> Result<Vec<bool>, Error> {
+        let request = ApiRequest::new(Method::POST, &["internal", "acl", "authorize"]).with_json(&checks)?;
+        let verdicts: Vec<AuthorizationVerdict> =
+            self.send_change_and_decode(&request.in_datacenter(datacenter)).await?;
+        Ok(verdicts.iter().map(|verdict| verdict.allow).collect())
+    }
+
     /// Returns whether the client's own token may write every key that starts with `prefix`, whether or not it exists.
     pub async fn may_write_prefix(&self, prefix: &str) -> Result<bool, Error> {
-        let checks = json!([{"Resource": "key", "Segment": prefix, "Access": "write-prefix"}]);
-        let request = ApiRequest::new(Method::POST, &["internal", "acl", "authorize"]).with_json(&checks)?;
-        let [verdict]: [AuthorizationVerdict; 1] = self.send_change_and_decode(&request).await?;
-        Ok(verdict.allow)
+        Ok(self.authorize(&[AccessCheck::new("key", prefix, "write-prefix")], None).await? == [true])
     }
 
     /// Returns for each of at most 64 keys whether the client's own token may write it.
     pub async fn may_write_keys(&self, keys: &[&str]) -> Result<Vec<bool>, Error> {
-        let checks: Vec<_> =
-            keys.iter().map(|key| json!({"Resource": "key", "Segment": key, "Access": "write"})).collect();
-        let request = ApiRequest::new(Method::POST, &["internal", "acl", "authorize"]).with_json(&checks)?;
-        let verdicts: Vec<AuthorizationVerdict> = self.send_change_and_decode(&request).await?;
-        Ok(verdicts.iter().map(|verdict| verdict.allow).collect())
+        let checks: Vec<_> = keys.iter().map(|key| AccessCheck::new("key", key, "write")).collect();
+        self.authorize(&checks, None).await
     }
 
     /// Explains why a token is allowed or denied an operation. Requires `acl:read` for tokens other than the client's
