@@ -1,0 +1,96 @@
+//! Auth methods, as the body of `PUT /v1/acl/auth-method`. Each datacenter has its own.
+
+use anyhow::ensure;
+use futures::future::try_join_all;
+use serde_json::Value;
+use tribune_api::acl::{AuthMethodBody, KUBERNETES_METHOD};
+use tribune_client::Error;
+use tribune_client::acl::{self, AuthMethodEntry};
+use tribune_core::acl::{AclObject, AuthMethod};
+use tribune_core::{Index, Versioned};
+
+use super::{DecodedObject, read_listed, take_field};
+use crate::cli::directory::object::{
+    ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects,
+};
+use crate::cli::directory::secret::{KEPT_SECRET, REVIEWER_TOKEN};
+use crate::cli::directory::site::ApiSite;
+
+/// What the API shows in place of the reviewer's token, and takes to keep it.
+const API_PLACEHOLDER: &str = "hidden";
+
+pub(super) fn decode(mut document: Value) -> anyhow::Result<Vec<DecodedObject>> {
+    let mut config = take_field(&mut document, "Config").unwrap_or_default();
+    normalize_reviewer_token(&mut config);
+    document["Config"] = config.clone();
+    let method = validate(document.to_string().as_bytes())?;
+
+    let name = method.name.to_string();
+    let method = Versioned { value: AclObject::AuthMethod(method), created: Index(0), modified: Index(0) };
+    let mut entry = AuthMethodEntry::from_stored(&method, false).unwrap_or_default();
+    entry.config = serde_json::from_value(config)?;
+    Ok(vec![DecodedObject::new(ObjectKind::AuthMethod, name, ObjectContent::of_body(&entry))])
+}
+
+/// Decodes a body as the server does.
+pub(super) fn validate(body: &[u8]) -> anyhow::Result<AuthMethod> {
+    let body = AuthMethodBody::decode(body)?;
+    let name = body.name_for("")?;
+    Ok(body.into_method(&name, None)?.0)
+}
+
+/// Lists all auth methods, and reads the configuration of the selected ones, which the list lacks.
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
+    let listed = site.read(acl::list::<AuthMethodEntry>()).await?.value;
+    let entries = try_join_all(listed.into_iter().map(async |entry| {
+        if selection.has(&ObjectId::new(ObjectKind::AuthMethod, &entry.name)) {
+            return read_listed(site, &entry.name).await;
+        }
+        Ok(Some(entry))
+    }));
+
+    let mut stored = StoredObjects::new();
+    for entry in entries.await?.into_iter().flatten() {
+        let mut content = ObjectContent::of_body(&entry);
+        if let Some(config) = content.fields.get_mut("Config") {
+            normalize_reviewer_token(config);
+        }
+        let object = StoredObject::new(content, "", entry.create_index, entry.modify_index);
+        stored.insert(ObjectId::new(ObjectKind::AuthMethod, entry.name), object);
+    }
+    Ok(stored)
+}
+
+/// Gives the field of the reviewer's token one spelling, and the placeholder of directories.
+fn normalize_reviewer_token(config: &mut Value) {
+    if let Some(token) = take_field(config, REVIEWER_TOKEN) {
+        config[REVIEWER_TOKEN] = if token == API_PLACEHOLDER { KEPT_SECRET.into() } else { token };
+    }
+}
+
+/// Returns the content with the placeholder that makes the server keep the reviewer's token.
+pub(super) fn for_request(content: &ObjectContent) -> ObjectContent {
+    let mut content = content.clone();
+    if keeps_reviewer_token(&content) {
+        content.fields["Config"][REVIEWER_TOKEN] = API_PLACEHOLDER.into();
+    }
+    content
+}
+
+fn keeps_reviewer_token(content: &ObjectContent) -> bool {
+    content.text("/Type") == KUBERNETES_METHOD && content.fields["Config"][REVIEWER_TOKEN] == KEPT_SECRET
+}
+
+/// Rejects an update that the server would refuse.
+pub(in crate::cli) fn check_update(new: &ObjectContent, old: &ObjectContent) -> anyhow::Result<()> {
+    ensure!(new.text("/Type") == old.text("/Type"), "the Type of an auth method cannot change; give it another Name");
+    let cluster = |content: &ObjectContent| {
+        let mut config = content.fields["Config"].clone();
+        ["Host", "CACert"].map(|field| take_field(&mut config, field))
+    };
+    ensure!(
+        !keeps_reviewer_token(new) || cluster(new) == cluster(old),
+        "Host or CACert changes, so give {REVIEWER_TOKEN} again, as <secret:NAME>"
+    );
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Reads the objects of one datacenter that belong in a directory, and says which others it has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::try_join3;
+use tribune_client::acl::AccessCheck;
+use tribune_client::{Error, catalog, config_entry, kv, prepared_query};
+
+use crate::cli::directory::kind::{self, binding_rule, key};
+use crate::cli::directory::object::{
+    ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, StoredObject, StoredObjects, of_kind,
+};
+use crate::cli::directory::site::ApiSite;
+
+/// Maximum number of objects that a note names.
+const NAMED_OBJECTS_MAX: usize = 5;
+
+/// The prefixes that Tribune's own programs write.
+const OWN_PREFIXES: [&str; 2] = [key::RECORD_PREFIX, "tribune/kubernetes/"];
+
+/// The prefix of Vault's storage by default, and a key by which it is recognized under any other.
+const VAULT_PREFIX: &str = "vault/";
+const VAULT_KEYRING: &str = "core/keyring";
+
+/// The words in a key's name that mark a secret, in lowercase and without separators.
+const SECRET_WORDS: [&str; 11] = [
+    "accesskey",
+    "apikey",
+    "credential",
+    "credentials",
+    "passphrase",
+    "passwd",
+    "password",
+    "privatekey",
+    "secret",
+    "secretkey",
+    "token",
+];
+
+/// The folders whose keys are all secrets.
+const SECRET_FOLDERS: [&str; 5] = ["credentials", "passwords", "secret", "secrets", "tokens"];
+
+const LOOKS_SECRET: &str = "it looks like a secret (-secret-keys includes it)";
+
+/// Decides which keys are exported.
+pub(super) struct KeyFilter<'a> {
+    pub(super) excluded: &'a [String],
+    pub(super) includes_secrets: bool,
+}
+
+/// What a datacenter contributes to an export.
+#[derive(Default)]
+pub(super) struct CollectedSite {
+    pub(super) objects: StoredObjects,
+    /// The objects that do not belong in a directory, by the reason.
+    left_out: BTreeMap<String, Vec<ObjectId>>,
+    /// The kinds of which the token may not see all, as plural nouns.
+    pub(super) hidden: BTreeSet<&'static str>,
+}
+
+pub(super) async fn collect(site: &ApiSite, is_primary: bool, filter: &KeyFilter<'_>) -> Result<CollectedSite, Error> {
+    let objects = kind::read_objects(site, is_primary, &ObjectSelection::All);
+    let (mut stored, names, hidden) = try_join3(objects, site.read(kv::list_names("", "")), find_hidden(site)).await?;
+    let mut collected = CollectedSite { hidden, ..CollectedSite::default() };
+    if names.is_filtered {
+        collected.hidden.insert("keys");
+    }
+
+    // A copy's keys are exported from its source.
+    let mut skipped: Vec<&str> = of_kind(&stored, ObjectKind::Copy).map(|(copy, _)| copy.name.as_str()).collect();
+    skipped.extend(OWN_PREFIXES.into_iter().chain(filter.excluded.iter().map(String::as_str)));
+    let vaults = find_vaults(&names.value);
+    let mut keys = Vec::new();
+    for name in names.value.iter().filter(|name| !skipped.iter().any(|prefix| name.starts_with(prefix))) {
+        if vaults.iter().any(|prefix| name.starts_with(prefix)) {
+            collected.leave_out(ObjectId::new(ObjectKind::Key, name), "it is in the storage of Vault");
+        } else {
+            keys.push(name.as_str());
+        }
+    }
+    let keys = key::read(site, keys).await?;
+    stored.extend(keys);
+
+    for (id, object) in stored {
+        collected.add(id, object, filter);
+    }
+    Ok(collected)
+}
+
+/// Returns the kinds that may have hidden objects. A caller without a token is not told that a list was filtered.
+async fn find_hidden(site: &ApiSite) -> Result<BTreeSet<&'static str>, Error> {
+    let kinds = [
+        ("acl", "ACL objects"),
+        ("key", "keys"),
+        ("mesh", "configuration entries"),
+        ("node", "nodes"),
+        ("query", "prepared queries"),
+        ("service", "services"),
+    ];
+    let checks = kinds.iter().map(|(resource, _)| AccessCheck::new(resource, "", "read")).collect();
+    let (denied, nodes, queries) =
+        try_join3(site.denied(checks), site.read(catalog::nodes()), site.read(prepared_query::list())).await?;
+    let is_denied = |resource: &str| denied.iter().any(|check| check.resource == resource);
+    let mut hidden: BTreeSet<_> = kinds.iter().filter(|(resource, _)| is_denied(resource)).map(|kind| kind.1).collect();
+    if nodes.is_filtered {
+        hidden.insert("nodes");
+    }
+    if queries.is_filtered {
+        hidden.insert("prepared queries");
+    }
+    for kind in tribune_api::config_entry::STORED_KINDS {
+        // Any failure has also failed the read of the entries themselves.
+        if site.read(config_entry::list(kind.as_str())).await.is_ok_and(|entries| entries.is_filtered) {
+            hidden.insert("configuration entries");
+        }
+    }
+    Ok(hidden)
+}
+
+impl CollectedSite {
+    fn add(&mut self, id: ObjectId, object: StoredObject, filter: &KeyFilter<'_>) {
+        match object.obstacle {
+            Some(ObjectObstacle::Maintained) => {}
+            Some(ObjectObstacle::Hidden) => drop(self.hidden.insert("external services (which needs node:write)")),
+            Some(obstacle) => self.leave_out(id, &obstacle.to_string()),
+            None if binding_rule::is_repeated(&id, &object) => self.leave_out(id, "it repeats another"),
+            None if id.kind == ObjectKind::Key && !filter.includes_secrets && looks_secret(&id.name, &object) => {
+                self.leave_out(id, LOOKS_SECRET);
+            }
+            None => drop(self.objects.insert(id, object)),
+        }
+    }
+
+    fn leave_out(&mut self, id: ObjectId, reason: &str) {
+        self.left_out.entry(reason.to_owned()).or_default().push(id);
+    }
+
+    pub(super) fn left_out_keys(&self) -> impl Iterator<Item = &str> {
+        self.left_out.values().flatten().filter(|id| id.kind == ObjectKind::Key).map(|id| id.name.as_str())
+    }
+
+    /// Returns a sentence for each reason for which objects were left out.
+    pub(super) fn describe_left_out(&self) -> impl Iterator<Item = String> {
+        self.left_out.iter().map(|(reason, ids)| {
+            let named: Vec<_> = ids.iter().take(NAMED_OBJECTS_MAX).map(ToString::to_string).collect();
+            let more = match ids.len() - named.len() {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!("left out because {reason}: {}{more}", named.join(", "))
+        })
+    }
+}
+
+/// Returns the prefixes under which Vault stores its data.
+fn find_vaults(names: &[String]) -> Vec<&str> {
+    let prefixes = names.iter().filter_map(|name| name.strip_suffix(VAULT_KEYRING));
+    prefixes.filter(|prefix| prefix.ends_with('/')).chain([VAULT_PREFIX]).collect()
+}
+
+fn looks_secret(name: &str, object: &StoredObject) -> bool {
+    let name = name.to_lowercase();
+    let (folders, file) = name.rsplit_once('/').unwrap_or(("", &name));
+    let word = file.replace(['-', '_', '.'], "");
+    let value = String::from_utf8_lossy(&object.content.value);
+    SECRET_WORDS.iter().any(|secret| word.ends_with(secret))
+        || folders.split('/').any(|folder| SECRET_FOLDERS.contains(&folder))
+        || value.contains("PRIVATE KEY-----")
+        || tribune_core::contains_invitation(&object.content.value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_recognized_by_name_or_value() {
+        let check = |name, value: &str| {
+            let mut object = StoredObject::default();
+            object.content.value = value.as_bytes().into();
+            looks_secret(name, &object)
+        };
+        for name in ["db/password", "pay/API_KEY", "app/db.password", "secrets/db", "ci/deploy-token"] {
+            assert!(check(name, "x"), "{name}");
+        }
+        for name in ["config/key", "pay/limit", "auth/token-ttl", "secretary/name"] {
+            assert!(!check(name, "x"), "{name}");
+        }
+        assert!(check("tls/web", "-----BEGIN EC PRIVATE KEY-----"));
+    }
+
+    #[test]
+    fn vault_is_found_under_any_prefix() {
+        assert_eq!(find_vaults(&["safe/core/keyring".to_owned(), "hardcore/keyring".to_owned()]), ["safe/", "vault/"]);
+    }
+}
