@@ -5,6 +5,7 @@
 mod connection;
 mod conversion;
 mod datacenter_names;
+mod directory;
 mod entrypoint;
 mod flag;
 mod go_flags;
@@ -18,6 +19,7 @@ mod unknown;
 mod acl;
 mod agent;
 mod alerts;
+mod apply;
 mod backup;
 mod callers;
 mod catalog;
@@ -27,6 +29,7 @@ mod debug;
 mod demo;
 mod event;
 mod expel;
+mod export;
 mod federation;
 mod force_leave;
 mod health;
@@ -94,6 +97,7 @@ enum TribuneCommand {
     Agent(agent::AgentArguments),
     #[command(subcommand)]
     Alerts(alerts::AlertsCommand),
+    Apply(apply::ApplyArguments),
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     Callers(callers::CallersArguments),
@@ -106,6 +110,7 @@ enum TribuneCommand {
     Demo(demo::DemoArguments),
     Event(event::EventArguments),
     Expel(expel::ExpelArguments),
+    Export(export::ExportArguments),
     Federation(federation::FederationArguments),
     ForceLeave(force_leave::ForceLeaveArguments),
     Health(health::HealthArguments),
@@ -165,6 +170,7 @@ impl TribuneCommand {
             Self::Acl(command) => acl::run(&command),
             Self::Agent(arguments) => agent::run(arguments),
             Self::Alerts(command) => alerts::run(&command),
+            Self::Apply(arguments) => apply::run(&arguments),
             Self::Backup(command) => backup::run(&command),
             Self::Callers(arguments) => callers::run(&arguments),
             Self::Catalog(command) => catalog::run(&command),
@@ -174,6 +180,7 @@ impl TribuneCommand {
             Self::Demo(arguments) => demo::run(&arguments),
             Self::Event(arguments) => event::run(&arguments),
             Self::Expel(arguments) => expel::run(&arguments),
+            Self::Export(arguments) => export::run(&arguments),
             Self::Federation(arguments) => federation::run(&arguments),
             Self::ForceLeave(arguments) => force_leave::run(&arguments),
             Self::Health(arguments) => health::run(&arguments),

@@ -15,6 +15,7 @@ mod cluster;
 mod container;
 mod damage;
 mod dead_instances;
+mod directories;
 mod enrollment;
 mod entry_points;
 mod exit_codes;

@@ -10,6 +10,7 @@ mod cache;
 pub(crate) mod callers;
 mod clocks;
 mod copied_disks;
+mod directories;
 mod drain;
 mod exports;
 mod failover;

@@ -17,13 +17,14 @@ Where to start:
 ";
 
 /// The headings and their commands, most used first.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Diagnostic commands",
         &["status", "health", "history", "alerts", "members", "monitor", "info", "rtt", "debug", "troubleshoot"],
     ),
     ("Service commands", &["catalog", "services", "maint", "traffic", "callers", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
+    ("Directory commands", &["apply", "export"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
     (
         "Cluster commands",
