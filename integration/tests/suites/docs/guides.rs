@@ -13,8 +13,8 @@ mod shortest_path;
 use tribune_integration::Program;
 
 use crate::fixtures::guides::{
-    ALERTS, APPLICATIONS, ENROLLMENT, EXTERNAL_PKI, EXTERNAL_SERVICES, HTTP_API, KEY_REPLICATION, PRIMARY_LOSS,
-    PRODUCTION, README, SERVER_LOSS, TOUR, TUTORIAL, UPGRADE,
+    ALERTS, APPLICATIONS, DIRECTORIES, ENROLLMENT, EXTERNAL_PKI, EXTERNAL_SERVICES, HTTP_API, KEY_REPLICATION,
+    PRIMARY_LOSS, PRODUCTION, README, SERVER_LOSS, TOUR, TUTORIAL, UPGRADE,
 };
 use crate::fixtures::page;
 use lab::Lab;
@@ -98,6 +98,12 @@ fn a_database_without_an_agent_is_checked_and_removed() {
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_datacenter_keeps_its_configuration_in_a_partition() {
     follow_required("key-replication", &format!("{DC1} {DC2}"), KEY_REPLICATION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn three_datacenters_are_exported_changed_and_applied() {
+    follow_required("directories", &format!("{DC1} {DC2} server7=10.0.3.11"), DIRECTORIES);
 }
 
 #[test]
