@@ -4,6 +4,7 @@ mod backup;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod delay_line;
+mod directory;
 mod dns;
 mod failover;
 mod fleet;
@@ -31,6 +32,7 @@ use tokio::runtime::Handle;
 use tribune_integration::TestCluster;
 
 pub(crate) use backup::BackedUpServer;
+pub(crate) use directory::{AppliedSites, KEYS as APPLIED_KEYS};
 pub(crate) use dns::question as srv_question;
 pub(crate) use fleet::{FleetArguments, FleetFigure, ReadRates};
 pub(crate) use keys::{KEY_CASES, KeyStore};
@@ -92,6 +94,8 @@ pub(crate) enum Figure {
     Fleet,
     /// One server: the time and memory of saving, verifying and restoring a backup. See `--backup-megabytes`.
     Backup,
+    /// Three datacenters at 100 ms: `tribune apply` and `export` with 5,000 keys in each and 200 policies.
+    Apply,
     /// Three members: keys, locks and watches. See `--etcd`.
     Keys,
     /// Every feature through every interface, in a large catalog. See `--names`, `--knot` and `--nginx`.
@@ -143,6 +147,7 @@ impl Figure {
             | Self::WanLossy
             | Self::Fleet
             | Self::Backup
+            | Self::Apply
             | Self::Keys
             | Self::Wide
             | Self::WanTrips => Ok(Readings::new()),
@@ -165,6 +170,7 @@ impl Figure {
                 | Self::WanLossy
                 | Self::Fleet
                 | Self::Backup
+                | Self::Apply
         ) && !Self::CLUSTERED.contains(&self)
             && !self.is_ranked()
     }

@@ -5,8 +5,8 @@ use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
 use crate::figure::{
-    self, BackedUpServer, Distance, DistantSites, Figure, FleetFigure, LossyFederation, ProductionLoad,
-    ProductionShape, ReadRates, WAN_INSTANCES,
+    self, APPLIED_KEYS, AppliedSites, BackedUpServer, Distance, DistantSites, Figure, FleetFigure, LossyFederation,
+    ProductionLoad, ProductionShape, ReadRates, WAN_INSTANCES,
 };
 use crate::server::Program;
 
@@ -60,6 +60,24 @@ impl Bench {
                     self.note(&description, megabytes, label, server.restore());
                 }
             }
+        }
+    }
+
+    /// Measures `tribune apply` and `export`, which have no counterpart in a peer.
+    pub(crate) fn directories(&mut self, program: &Program) {
+        if !self.arguments.only.contains(&Figure::Apply) {
+            return;
+        }
+        let label = &program.label;
+        self.progress.set_status(format!("{label}: starting three datacenters"));
+        let sites = match AppliedSites::start(program) {
+            Ok(sites) => sites,
+            Err(error) => return self.fail(&format!("apply of {label}"), &error),
+        };
+        let rounds = self.arguments.rounds;
+        for round in 1..=rounds {
+            self.progress.set_status(format!("{label}: applying a directory, round {round} of {rounds}"));
+            self.note("apply", APPLIED_KEYS, label, sites.round());
         }
     }
 

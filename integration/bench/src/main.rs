@@ -62,7 +62,7 @@ struct Arguments {
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
     /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
     /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers),
-    /// backup, keys (beside etcd), wide (every interface) and wan-trips (round trips between two sites)
+    /// backup, apply, keys (beside etcd), wide (every interface) and wan-trips (round trips between two sites)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -237,6 +237,7 @@ impl Bench {
         tokio::task::block_in_place(|| self.distant(programs));
         tokio::task::block_in_place(|| self.fleet(programs));
         tokio::task::block_in_place(|| self.backups(programs));
+        tokio::task::block_in_place(|| self.directories(&programs[0]));
         tokio::task::block_in_place(|| self.keys(programs));
         tokio::task::block_in_place(|| self.wide(programs));
         tokio::task::block_in_place(|| self.wan_trips(programs));
