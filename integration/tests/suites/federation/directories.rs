@@ -129,3 +129,15 @@ fn interrupted_and_concurrent_applies_keep_track_of_their_objects() {
         assert_eq!(server.get("/v1/kv/?keys").unwrap().json().unwrap(), Value::Array(Vec::new()));
     }
 }
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_restricted_datacenter_is_written_only_at_its_own_address() {
+    let lab = Lab::invite([Member::new("fra", 1, 0), Member { is_restricted: true, ..Member::new("shop", 1, 0) }]);
+    let [fra, shop] = lab.operators();
+    let files = [("datacenters/_all/keys/shared", "1"), ("datacenters/shop/keys/till", "1")];
+    let directory = TestDirectory::with("platform", &files);
+    wait("fra has the restriction", || fra.shows("shop", "Trust", "restricted"));
+    directory.run(&fra, "apply", 1, &["fra + key shared", "at its own address with -datacenter=shop"]);
+    directory.run(&shop, "apply -datacenter=shop", 0, &["shop + key till", "Applied 2 changes"]);
+}

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tribune_client::Error;
 
 use super::ownership::prefix_of;
-use super::plan::{ChangeAction, PlannedChange, SitePlan};
+use super::plan::{PlannedAction, PlannedChange, SitePlan};
 use super::survey::require_permissions;
 use crate::cli::directory::kind::{self, auth_method, binding_rule, config_entry, key};
 use crate::cli::directory::load::DatacenterNames;
@@ -186,7 +186,7 @@ fn find_overlap<'a>(
 pub(super) async fn check_permissions(site: &ApiSite, plan: &SitePlan) -> Result<(), Error> {
     let mut checks = BTreeSet::new();
     for (id, change) in &plan.changes {
-        let deletes = change.action == ChangeAction::Delete;
+        let deletes = change.action == PlannedAction::Delete;
         checks.extend(kind::write_permissions(id, &change.content, deletes));
         // An instance's ID may pass from one service to another.
         if let Some(stored) = plan.survey.stored.get(id) {

@@ -14,7 +14,7 @@ use tribune_client::Error;
 use tribune_client::txn::{OPERATIONS_MAX, TxnOperation};
 
 use super::ownership::{OwnershipClaim, UnfulfilledClaims};
-use super::plan::{ApplyPhase, ChangeAction, KEY_BATCH_BYTES, PlannedChange, SitePlan};
+use super::plan::{ApplyPhase, KEY_BATCH_BYTES, PlannedAction, PlannedChange, SitePlan};
 use super::survey::{SurveyRequest, survey};
 use crate::cli::directory::kind::{self, key};
 use crate::cli::directory::object::{ObjectId, WantedObjects};
@@ -111,13 +111,10 @@ async fn run_phases(sites: &[SiteExecution<'_>]) {
 impl SiteExecution<'_> {
     /// Records the adoptions and what is about to be created.
     async fn begin(&self) {
-        let additions = self.plan.survey.record.add(self.plan.advance_claims());
         let begun = async {
-            self.revise_record(self.plan.record_revisions()).await?;
-            for addition in additions {
-                self.site.transact(&[addition]).await?;
-            }
-            Ok(())
+            // These come first, because they may replace pending claims of a concurrent run.
+            self.add_claims(self.plan.advance_claims()).await?;
+            self.revise_record(self.plan.record_revisions()).await
         };
         match begun.await {
             Ok(()) => self.outcome.borrow_mut().has_begun = true,
@@ -162,7 +159,7 @@ impl SiteExecution<'_> {
             && !change.is_batched(id)
         {
             return match change.action {
-                ChangeAction::Delete => kind::delete_object(self.site, id, &stored[id]).await,
+                PlannedAction::Delete => kind::delete_object(self.site, id, &stored[id]).await,
                 _ => kind::write_object(self.site, id, &change.content, stored.get(id)).await,
             };
         }
@@ -171,10 +168,10 @@ impl SiteExecution<'_> {
         let mut claims = Vec::new();
         for &(id, change) in batch {
             operations.push(match change.action {
-                ChangeAction::Delete => key::deletion(&id.name, &stored[id]),
+                PlannedAction::Delete => key::deletion(&id.name, &stored[id]),
                 _ => key::writing(&id.name, &change.content, stored.get(id)),
             });
-            if change.action == ChangeAction::Create {
+            if change.action == PlannedAction::Create {
                 claims.push(OwnershipClaim::simultaneous(id));
             }
         }
@@ -187,30 +184,51 @@ impl SiteExecution<'_> {
     /// Settles the pending claims, and drops those of deleted objects.
     async fn finish(&self) {
         let needs_revision = self.plan.changes.iter().any(|(id, change)| match change.action {
-            ChangeAction::Create => !change.is_batched(id),
-            ChangeAction::Update => false,
-            ChangeAction::Delete => true,
+            PlannedAction::Create => !change.is_batched(id),
+            PlannedAction::Update => false,
+            PlannedAction::Delete => true,
         });
-        if !needs_revision || !self.outcome.borrow().has_begun {
-            return;
-        }
-        let is_unknown = |outcome: &ChangeOutcome| matches!(outcome, ChangeOutcome::Unknown(_));
-        let has_unknown = self.outcome.borrow().changes.values().any(is_unknown);
-        let unfulfilled = if has_unknown { UnfulfilledClaims::Keep } else { UnfulfilledClaims::Drop };
-        let request = SurveyRequest {
-            directory: self.plan.survey.record.directory(),
-            is_primary: self.plan.survey.is_primary,
-            wanted: WantedObjects::new(),
-            also_read: Vec::new(),
-            needs_record: false,
-        };
-        let finished = async {
-            let now = survey(self.site, request).await?;
-            self.revise_record(now.record.revise(&now.stored, unfulfilled)).await
-        };
-        if let Err(error) = finished.await {
+        let has_begun = self.outcome.borrow().has_begun;
+        if needs_revision
+            && has_begun
+            && let Err(error) = self.settle_record().await
+        {
             self.fail_record(&error);
         }
+    }
+
+    async fn settle_record(&self) -> Result<(), Error> {
+        let mut created = Vec::new();
+        let mut unfulfilled = UnfulfilledClaims::Drop;
+        for (id, outcome) in &self.outcome.borrow().changes {
+            let change = &self.plan.changes[id];
+            match outcome {
+                ChangeOutcome::Done if change.action == PlannedAction::Create && !change.is_batched(id) => {
+                    created.push(id.clone());
+                }
+                ChangeOutcome::Unknown(_) => unfulfilled = UnfulfilledClaims::Keep,
+                ChangeOutcome::Done | ChangeOutcome::Failed(_) => {}
+            }
+        }
+
+        let directory = self.plan.survey.record.directory();
+        let request = SurveyRequest {
+            directory,
+            is_primary: self.plan.survey.is_primary,
+            wanted: WantedObjects::new(),
+            also_read: created.clone(),
+            needs_record: false,
+        };
+        let now = survey(self.site, request).await?;
+        self.add_claims(now.record.find_unclaimed(&now.stored, &created)).await?;
+        self.revise_record(now.record.revise(&now.stored, unfulfilled)).await
+    }
+
+    async fn add_claims(&self, claims: Vec<OwnershipClaim>) -> Result<(), Error> {
+        for addition in self.plan.survey.record.add(claims) {
+            self.site.transact(&[addition]).await?;
+        }
+        Ok(())
     }
 
     async fn revise_record(&self, revisions: Vec<TxnOperation>) -> Result<(), Error> {
@@ -261,7 +279,7 @@ mod tests {
 
     fn batch_sizes(keys: usize, value_bytes: usize) -> Vec<usize> {
         let content = ObjectContent { value: vec![0; value_bytes].into(), ..ObjectContent::default() };
-        let change = PlannedChange { action: ChangeAction::Create, content, fields: Vec::new() };
+        let change = PlannedChange { action: PlannedAction::Create, content, fields: Vec::new() };
         let ids: Vec<_> = (0..keys).map(|number| ObjectId::new(ObjectKind::Key, number.to_string())).collect();
         split_into_batches(ids.iter().map(|id| (id, &change))).iter().map(Vec::len).collect()
     }

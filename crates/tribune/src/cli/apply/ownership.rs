@@ -111,7 +111,6 @@ impl OwnershipRecord {
         let mut parts = Vec::new();
         for KvPair { key, value, create_index, modify_index, .. } in pairs {
             let owner = key.trim_start_matches(RECORD_PREFIX).split('/').next().unwrap_or_default().to_owned();
-            // The UI creates a folder as a key.
             match serde_json::from_slice::<OwnershipPartBody>(&value) {
                 Ok(body) => {
                     parts.push(OwnershipPart {
@@ -122,6 +121,7 @@ impl OwnershipRecord {
                         claims: body.objects,
                     });
                 }
+                // A folder may be a key too.
                 Err(_) if owner != directory || key.ends_with('/') => {}
                 Err(_) => {
                     return Err(Error::InvalidArgument(format!(
@@ -160,6 +160,14 @@ impl OwnershipRecord {
     /// Returns the directory of each stored object that has one.
     pub(super) fn owners<'a>(&'a self, stored: &'a StoredObjects) -> BTreeMap<&'a ObjectId, &'a str> {
         self.deciding_parts(stored).into_iter().map(|(id, part)| (id, part.directory.as_str())).collect()
+    }
+
+    /// Returns claims for those of the objects that this run has `created` that have none: a concurrent run has dropped
+    /// it while it was pending, or someone has already changed the object.
+    pub(super) fn find_unclaimed(&self, stored: &StoredObjects, created: &[ObjectId]) -> Vec<OwnershipClaim> {
+        let owners = self.owners(stored);
+        let unclaimed = created.iter().filter(|id| owners.get(id).copied() != Some(self.directory()));
+        unclaimed.filter_map(|id| Some(OwnershipClaim::existing(id, stored.get(id)?))).collect()
     }
 
     fn deciding_parts<'a>(&'a self, stored: &'a StoredObjects) -> BTreeMap<&'a ObjectId, &'a OwnershipPart> {
@@ -291,6 +299,16 @@ mod tests {
             [TxnOperation::compare_and_delete_key(key, 5)]
         );
         assert_eq!(record.revise(&StoredObjects::new(), UnfulfilledClaims::Keep), []);
+    }
+
+    #[test]
+    fn a_created_object_is_claimed_again_after_its_claim_was_dropped() {
+        let (id, object) = policy("a", 9);
+        let claims = vec![OwnershipClaim::existing(&id, &object)];
+        let stored = StoredObjects::from([(id.clone(), object)]);
+        let created = [id];
+        assert_eq!(record_of("own", vec![]).find_unclaimed(&stored, &created), claims);
+        assert_eq!(record_of("own", vec![("own", 5, claims)]).find_unclaimed(&stored, &created), []);
     }
 
     #[test]

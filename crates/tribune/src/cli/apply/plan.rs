@@ -42,7 +42,7 @@ pub(super) struct SitePlan {
 }
 
 pub(super) struct PlannedChange {
-    pub(super) action: ChangeAction,
+    pub(super) action: PlannedAction,
     /// What is written, or what is deleted.
     pub(super) content: ObjectContent,
     /// The fields that an update changes.
@@ -51,7 +51,7 @@ pub(super) struct PlannedChange {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum ChangeAction {
+pub(super) enum PlannedAction {
     Create,
     Update,
     Delete,
@@ -118,7 +118,7 @@ impl SitePlan {
     fn plan_write(&mut self, survey: &SiteSurvey, id: &ObjectId, wanted: &WantedObject, options: PlanOptions) {
         let stored = survey.stored.get(id);
         let mut merged = merge_secrets(id.kind, &wanted.content, stored.map(|stored| &stored.content));
-        let mut change = PlannedChange { action: ChangeAction::Create, content: merged.written, fields: Vec::new() };
+        let mut change = PlannedChange { action: PlannedAction::Create, content: merged.written, fields: Vec::new() };
         if let Some(stored) = stored {
             if id.kind == ObjectKind::Key {
                 key::inherit_flags(&id.name, &mut merged.compared, &stored.content);
@@ -126,7 +126,7 @@ impl SitePlan {
             let compared =
                 if options.rewrites_secrets && id.kind != ObjectKind::Key { &change.content } else { &merged.compared };
             change.fields = differences(&kind::comparable(id, compared), &kind::comparable(id, &stored.content));
-            change.action = ChangeAction::Update;
+            change.action = PlannedAction::Update;
             if change.fields.is_empty() {
                 self.note_uncompared_secret(id, wanted, &change.content, &merged.compared);
                 return;
@@ -181,7 +181,7 @@ impl SitePlan {
                 }
                 let Some(reason) = find_reason_to_keep(survey, id, stored, users.get(id).copied()) else {
                     let content = stored.content.clone();
-                    let change = PlannedChange { action: ChangeAction::Delete, content, fields: Vec::new() };
+                    let change = PlannedChange { action: PlannedAction::Delete, content, fields: Vec::new() };
                     self.changes.insert(id.clone(), change);
                     continue;
                 };
@@ -194,7 +194,7 @@ impl SitePlan {
     /// Returns the content that an object has after the plan, if it exists then.
     pub(super) fn content_after(&self, id: &ObjectId) -> Option<&ObjectContent> {
         match self.changes.get(id) {
-            Some(change) if change.action == ChangeAction::Delete => None,
+            Some(change) if change.action == PlannedAction::Delete => None,
             Some(change) => Some(&change.content),
             None => self.survey.stored.get(id).map(|stored| &stored.content),
         }
@@ -221,7 +221,7 @@ impl SitePlan {
         let mut claims: Vec<_> =
             self.adopted.iter().map(|id| OwnershipClaim::existing(id, &self.survey.stored[id])).collect();
         for (id, change) in &self.changes {
-            if change.action == ChangeAction::Create && !change.is_batched(id) {
+            if change.action == PlannedAction::Create && !change.is_batched(id) {
                 claims.push(OwnershipClaim::pending(id, &change.content));
             }
         }
@@ -230,7 +230,7 @@ impl SitePlan {
 
     /// Returns whether the plan changes the record.
     pub(super) fn writes_record(&self) -> bool {
-        let changes_ownership = self.changes.values().any(|change| change.action != ChangeAction::Update);
+        let changes_ownership = self.changes.values().any(|change| change.action != PlannedAction::Update);
         changes_ownership || !self.adopted.is_empty() || !self.record_revisions().is_empty()
     }
 }
@@ -238,7 +238,7 @@ impl SitePlan {
 impl PlannedChange {
     /// Returns the size of a key's change in a transaction.
     pub(super) fn batch_bytes(&self, id: &ObjectId) -> usize {
-        let value_bytes = if self.action == ChangeAction::Delete { 0 } else { self.content.value.len() };
+        let value_bytes = if self.action == PlannedAction::Delete { 0 } else { self.content.value.len() };
         2 * id.name.len() + value_bytes
     }
 
@@ -251,7 +251,7 @@ impl PlannedChange {
         use ObjectKind::{AuthMethod, BindingRule, Config, Copy, External, Grant, Key, Node, Policy, Query, Role};
         // Only one group may be the default, so the old one gives that up first.
         let is_default_group = id.kind == Config && config_entry::is_default_group(&self.content);
-        if self.action == ChangeAction::Delete {
+        if self.action == PlannedAction::Delete {
             return match id.kind {
                 Config if is_default_group => ApplyPhase::MakeRoom,
                 Copy => ApplyPhase::MakeRoom,

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::SkippedSites;
 use super::execute::{ApplyOutcome, ChangeOutcome};
-use super::plan::{ChangeAction, SitePlan};
+use super::plan::{PlannedAction, SitePlan};
 use crate::cli::directory::counted;
 use crate::cli::directory::object::{ObjectId, ObjectKind};
 use crate::cli::directory::site::ApiSite;
@@ -48,7 +48,7 @@ struct ReportedObject {
 struct ReportedChange {
     #[serde(flatten)]
     object: ReportedObject,
-    action: ChangeAction,
+    action: PlannedAction,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -195,9 +195,9 @@ impl ApplyReport {
 impl ReportedChange {
     fn describe(&self) -> String {
         let sign = match self.action {
-            ChangeAction::Create => '+',
-            ChangeAction::Update => '~',
-            ChangeAction::Delete => '-',
+            PlannedAction::Create => '+',
+            PlannedAction::Update => '~',
+            PlannedAction::Delete => '-',
         };
         let mut text = format!("{sign} {}", self.object.id());
         if !self.fields.is_empty() {

@@ -20,7 +20,7 @@ pub(super) struct SurveyRequest<'a> {
     pub(super) directory: &'a str,
     pub(super) is_primary: bool,
     pub(super) wanted: WantedObjects,
-    /// The global objects to which any datacenter's files refer.
+    /// Further objects, such as the global ones to which the files of other datacenters refer.
     pub(super) also_read: Vec<ObjectId>,
     /// Whether a record that the token may not read is an error.
     pub(super) needs_record: bool,

@@ -24,6 +24,7 @@ use super::object::ObjectKind::{
     AuthMethod, BindingRule, Config, Copy, External, Grant, Key, Node, Policy, Query, Role,
 };
 use super::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects};
+use super::secret::redact;
 use super::site::{ACLS_DISABLED, ApiSite};
 use super::suggestion;
 
@@ -68,6 +69,31 @@ pub(super) fn place(
         Grant | Copy => replication::place(object, home, known),
         _ => Ok(Some((home.to_owned(), object.content.clone()))),
     }
+}
+
+/// Fails if a file with this stored content would be rejected. Consul and earlier versions have accepted more.
+pub(in crate::cli) fn validate_stored(kind: ObjectKind, content: &ObjectContent) -> anyhow::Result<()> {
+    let mut document = redact(kind, content).fields;
+    let decode: DocumentDecoder = match kind {
+        Policy => return policy::validate(content),
+        Role => return role::decode(document).map(drop),
+        Key => return Ok(()),
+        AuthMethod => auth_method::decode,
+        BindingRule => binding_rule::decode,
+        Config => config_entry::decode,
+        Query => query::decode,
+        Node => external::decode,
+        External => {
+            document["SkipNodeUpdate"] = true.into();
+            external::decode
+        }
+        Grant => {
+            document["Allow"] = Value::from_iter(take_field(&mut document, "To"));
+            replication::decode
+        }
+        Copy => replication::decode,
+    };
+    decode(document).map(drop)
 }
 
 /// Reads the selected objects, and those that may refer to them.

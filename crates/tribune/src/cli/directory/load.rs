@@ -14,7 +14,7 @@ use super::secret::supply_secrets;
 use super::site::find_unknown_datacenter;
 use super::suggestion;
 
-/// The folder name that stands for all datacenters that are not restricted.
+/// The folder name that stands for the agent's datacenter and all others that are not restricted.
 const ALL_DATACENTERS: &str = "_all";
 
 /// The decoded files of a directory.

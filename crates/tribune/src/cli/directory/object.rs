@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_removed_except_from_what_users_choose() {
+    fn defaults_are_removed_except_in_opaque_fields() {
         let body = json!({"A": "", "B": {"C": false, "D": null}, "Share": 0, "Meta": {"k": ""}, "Hash": "x"});
         assert_eq!(ObjectContent::of_body(&body).fields, json!({"Share": 0, "Meta": {"k": ""}}));
     }

@@ -127,7 +127,10 @@ impl CollectedSite {
             None if id.kind == ObjectKind::Key && !filter.includes_secrets && looks_secret(&id.name, &object) => {
                 self.leave_out(id, LOOKS_SECRET);
             }
-            None => drop(self.objects.insert(id, object)),
+            None => match kind::validate_stored(id.kind, &object.content) {
+                Ok(()) => drop(self.objects.insert(id, object)),
+                Err(error) => self.leave_out(id, &format!("apply would reject it ({error:#})")),
+            },
         }
     }
 
@@ -172,6 +175,7 @@ fn looks_secret(name: &str, object: &StoredObject) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::directory::object::ObjectContent;
 
     #[test]
     fn secrets_are_recognized_by_name_or_value() {
@@ -187,6 +191,17 @@ mod tests {
             assert!(!check(name, "x"), "{name}");
         }
         assert!(check("tls/web", "-----BEGIN EC PRIVATE KEY-----"));
+    }
+
+    #[test]
+    fn an_object_that_apply_would_reject_is_left_out() {
+        let method = serde_json::json!({"Name": "sso", "Type": "oidc", "Config": {"OIDCClientSecret": "hunter2"}});
+        let object = StoredObject::new(ObjectContent::of_body(&method), "", 1, 1);
+        let mut collected = CollectedSite::default();
+        let filter = KeyFilter { excluded: &[], includes_secrets: false };
+        collected.add(ObjectId::new(ObjectKind::AuthMethod, "sso"), object, &filter);
+        let notes: String = collected.describe_left_out().collect();
+        assert!(collected.objects.is_empty() && notes.contains("auth-method sso") && !notes.contains("hunter2"));
     }
 
     #[test]

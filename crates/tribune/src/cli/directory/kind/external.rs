@@ -52,7 +52,11 @@ fn split_registration(mut body: RegistrationBody) -> anyhow::Result<Vec<DecodedO
     let service = body.service.take().map(with_defaults);
     let id = service.as_ref().map_or("", |service| &service.id);
     for check in &of_instance {
-        ensure!(check.service_id == id, "the ServiceID of check {} is not the ID of this Service", check.check_id);
+        ensure!(
+            check.service_id.eq_ignore_ascii_case(id),
+            "the ServiceID of check {} is not the ID of this Service",
+            check.check_id
+        );
     }
 
     let mut objects = Vec::new();

@@ -46,8 +46,13 @@ pub(in crate::cli::directory) fn decode_file(
         several => bail!("keep one of {}", several.join(" and ")),
     }
     let content = canonical(&entry);
-    PolicyBody::decode(&content.to_body())?.into_new(unused_acl_id(), &AclTable::default())?;
+    validate(&content)?;
     Ok(vec![DecodedObject::new(ObjectKind::Policy, entry.name, content)])
+}
+
+pub(super) fn validate(content: &ObjectContent) -> anyhow::Result<()> {
+    PolicyBody::decode(&content.to_body())?.into_new(unused_acl_id(), &AclTable::default())?;
+    Ok(())
 }
 
 fn read_meta(file: &Path, entry: &mut PolicyEntry) -> anyhow::Result<()> {
