@@ -82,7 +82,8 @@ impl AppliedSites {
         let text = String::from_utf8_lossy(&output.stdout);
         let summary = text.lines().last().unwrap_or_default();
         let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success() && summary.contains(expected), "{arguments:?}: {summary} {}", errors.trim());
+        let cause = text.lines().find(|line| line.contains(": ")).unwrap_or(errors.trim());
+        ensure!(output.status.success() && summary.contains(expected), "{arguments:?}: {summary}: {cause}");
         Ok(seconds)
     }
 }

@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::{StreamExt as _, stream};
 use indicatif::ProgressBar;
 use tracing::debug;
@@ -17,10 +17,14 @@ use super::ownership::{OwnershipClaim, UnfulfilledClaims};
 use super::plan::{ApplyPhase, KEY_BATCH_BYTES, PlannedAction, PlannedChange, SitePlan};
 use super::survey::{SurveyRequest, survey};
 use crate::cli::directory::kind::{self, key};
-use crate::cli::directory::object::{ObjectId, WantedObjects};
+use crate::cli::directory::object::{ObjectId, ObjectKind, WantedObjects};
 use crate::cli::directory::site::{ApiSite, SITE_REQUESTS_MAX, describe_failure};
 use crate::cli::transfer_progress::{start_waiting, waiting_line};
 use crate::signals::HandledSignals;
+
+/// Maximum number of requests with keys in flight to one datacenter. They are large, so more of them would wait for a
+/// thin line or a busy leader until they time out.
+const KEY_WRITES_MAX: usize = 4;
 
 /// The changes of one request.
 type ChangeBatch<'a> = Vec<(&'a ObjectId, &'a PlannedChange)>;
@@ -124,7 +128,11 @@ impl SiteExecution<'_> {
 
     async fn run_phase(&self, phase: ApplyPhase) {
         let changes = self.plan.changes.iter().filter(|(id, change)| change.phase(id) == phase);
-        stream::iter(split_into_batches(changes)).for_each_concurrent(SITE_REQUESTS_MAX, |it| self.run_batch(it)).await;
+        let (keys, others): (Vec<_>, Vec<_>) =
+            split_into_batches(changes).into_iter().partition(|batch| batch[0].0.kind == ObjectKind::Key);
+        let keys = stream::iter(keys).for_each_concurrent(KEY_WRITES_MAX, |batch| self.run_batch(batch));
+        let others = stream::iter(others).for_each_concurrent(SITE_REQUESTS_MAX, |batch| self.run_batch(batch));
+        join(keys, others).await;
     }
 
     async fn run_batch(&self, batch: ChangeBatch<'_>) {
@@ -275,7 +283,7 @@ fn split_into_batches<'a>(changes: impl Iterator<Item = (&'a ObjectId, &'a Plann
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::directory::object::{ObjectContent, ObjectKind};
+    use crate::cli::directory::object::ObjectContent;
 
     fn batch_sizes(keys: usize, value_bytes: usize) -> Vec<usize> {
         let content = ObjectContent { value: vec![0; value_bytes].into(), ..ObjectContent::default() };
