@@ -248,6 +248,44 @@ paths:
                 items: {$ref: "#/components/schemas/NodeLease"}
         "403": {$ref: "#/components/responses/Forbidden"}
 
+  /v1/tribune/traffic:
+    get:
+      tags: [Operations]
+      operationId: listTrafficRules
+      summary: List traffic rules with their wanted and effective shares
+      description: >-
+        Supports consistency modes and blocking. Filtered by `service:read`. A rule is written as a `service-traffic`
+        configuration entry. With the flag `traffic`, `/v1/health/service/{name}` and `/v1/query/{id}/execute` add the
+        field `Traffic` to each instance that a rule steers, with the `Tag` that it counts for and that tag's `Share`.
+      parameters:
+        - {name: service, in: query, schema: {type: string}, description: Lists only the rule of this service.}
+        - name: passing
+          in: query
+          schema: {type: boolean}
+          description: Counts an instance with a warning as unhealthy, as `dns_config.only_passing` does.
+        - $ref: "#/components/parameters/Datacenter"
+        - $ref: "#/components/parameters/Index"
+        - $ref: "#/components/parameters/Wait"
+        - $ref: "#/components/parameters/Stale"
+        - $ref: "#/components/parameters/Consistent"
+      responses:
+        "200":
+          description: One entry per rule.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Datacenter, Service, Shares, Others]
+                  properties:
+                    Datacenter: {type: string}
+                    Service: {type: string}
+                    Shares: {type: array, items: {$ref: "#/components/schemas/TagShare"}}
+                    Others: {$ref: "#/components/schemas/TagShare"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+
   /v1/tribune/locks:
     get:
       tags: [Operations]
@@ -275,6 +313,32 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/callers:
+    get:
+      tags: [Catalog]
+      operationId: listCallers
+      summary: List the hosts in all datacenters that have looked up a service
+      description: |
+        Covers 35 days of DNS, HTTP, xDS and Nacos, whether or not the service exists or the lookup was permitted.
+        Requires `service:read`, and `node:read` on the empty name. Each datacenter checks the token's rules itself.
+        One that refuses, is unreachable or is restricted is listed with a gap. `dc` is ignored.
+      parameters:
+        - {name: service, in: query, required: true, description: The name of the service., schema: {type: string}}
+        - {name: only, in: query, description: Ask only this datacenter., schema: {type: string}}
+        - name: since
+          in: query
+          description: Cover only this period, such as `720h`. A datacenter that has counted for less has a gap.
+          schema: {type: string}
+        - {name: timeout, in: query, description: "How long to wait for others, at most `8s`.", schema: {type: string}}
+      responses:
+        "200":
+          description: The callers, most recent first. Check `Complete` before you rely on an empty list.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Callers"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/clients:
     get:
       tags: [Catalog]
@@ -284,11 +348,9 @@ paths:
         Merges the counts of all servers and returns at most 1,000 services. Requires `node:read` on the empty name,
         as granted by `node_prefix ""`. Filtered by `service:read`.
 
-        Counts HTTP requests, DNS questions, prepared queries, Nacos subscriptions and configured watches, but not the
-        web UI. Client agents report the lookups that they answer from their caches every five seconds. Another
-        datacenter that reads a service from its cache counts as one client with at most one request per minute, and
-        may be reported six minutes late. Each server keeps the 32 most recent clients of a service, in memory. It may
-        drop those of a deregistered service ten minutes after the last request.
+        Reads the record of `/v1/tribune/callers`, for the services of this datacenter. Another datacenter that reads a
+        service from its cache counts as one client with at most one request per minute, and may be reported six
+        minutes late. Each server lists the 256 most recent clients of a service.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
         - {name: service, in: query, description: Return only this service and its clients., schema: {type: string}}
@@ -1179,6 +1241,17 @@ components:
       properties:
         Name: {type: string}
         Reachable: {type: boolean}
+    TagShare:
+      type: object
+      description: The last three fields are missing if the token may not read the nodes of all instances.
+      required: [Tag, Share, WantedPercent]
+      properties:
+        Tag: {type: string, description: Empty for the instances that have none of the rule's tags.}
+        Share: {type: integer}
+        WantedPercent: {type: number}
+        EffectivePercent: {type: number}
+        Healthy: {type: integer}
+        Instances: {type: integer}
     NodeLease:
       type: object
       required: [Node, TTL, IdleSeconds]
@@ -1294,6 +1367,49 @@ components:
         Address: {type: string, description: "The address of the instance, or of its node if it has none."}
         Port: {type: integer}
         Status: {$ref: "#/components/schemas/SummaryStatus"}
+
+    Callers:
+      type: object
+      required: [Service, Complete, CountedSince, DelaySeconds, Callers, Datacenters]
+      properties:
+        Service: {type: string, description: The name in lowercase.}
+        Complete: {type: boolean, description: Whether no datacenter has a gap.}
+        CountedSince: {type: string, description: The latest of these times in `Datacenters`.}
+        DelaySeconds: {type: integer, description: More recent lookups may not be listed yet.}
+        Callers:
+          type: array
+          items:
+            type: object
+            properties:
+              Node: {type: string, description: "Empty if the host is no node, and `(hidden)` without `node:read`."}
+              Address: {type: string, description: Empty if it is unknown.}
+              Datacenter: {type: string, description: Where the lookup was made.}
+              Protocol: {type: string, description: "`DNS`, `HTTP`, `xDS`, `Nacos`, or empty if it is unknown."}
+              Program: {type: string, description: The first word of the `User-Agent` header.}
+              AskedFor:
+                type: string
+                description: A datacenter, `_all`, `_group` for a sameness group, `(several)`, or empty if it named none.
+              PreparedQuery: {type: boolean}
+              Agent: {type: string, description: The agent that received the lookup.}
+              CountedIn: {type: string, description: "The datacenter that counted it, if not the caller's own."}
+              LastLookup: {type: string, format: date-time}
+              Open: {type: integer, description: Blocking queries and subscriptions in progress.}
+        Datacenters:
+          type: array
+          items:
+            type: object
+            properties:
+              Name: {type: string}
+              CountedSince: {type: string, description: "A time, or empty if it has not responded."}
+              HasService: {type: boolean, description: Whether its catalog has the service now.}
+              Gaps:
+                type: array
+                items:
+                  type: object
+                  properties:
+                    Reason: {type: string}
+                    Nodes: {type: array, items: {type: string}}
+                    Until: {type: string, description: "When it ended, or empty while it lasts."}
 
     ServiceDemand:
       type: object
