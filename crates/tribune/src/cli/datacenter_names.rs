@@ -11,12 +11,10 @@ use tribune_client::catalog;
 use tribune_core::federation::matches_pattern;
 
 use super::connection::ConnectionArguments;
+use super::directory::object::OPAQUE_FIELDS;
 
 /// The fields of the API's objects whose values are names of datacenters.
-const NAME_FIELDS: [&str; 3] = ["Datacenter", "Datacenters", "Peer"];
-
-/// The fields whose keys are the user's own.
-const FREE_FIELDS: [&str; 4] = ["Meta", "NodeMeta", "ServiceMeta", "Config"];
+const NAME_FIELDS: [&str; 5] = ["Datacenter", "Datacenters", "From", "Peer", "To"];
 
 /// Warns about each unknown datacenter that an object of the API names.
 pub(super) fn warn_about_names_in(connection: &ConnectionArguments, object: &impl Serialize) {
@@ -56,7 +54,7 @@ pub(super) fn datacenter_names_in(object: &Value) -> BTreeSet<&str> {
         if NAME_FIELDS.iter().any(is_field) {
             names.extend(value.as_str());
             names.extend(value.as_array().into_iter().flatten().filter_map(Value::as_str));
-        } else if !FREE_FIELDS.iter().any(is_field) {
+        } else if !OPAQUE_FIELDS.iter().any(is_field) {
             names.extend(datacenter_names_in(value));
         }
     }

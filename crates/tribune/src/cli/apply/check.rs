@@ -6,20 +6,17 @@
 use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
-use serde_json::Value;
 use tribune_client::Error;
 
 use super::ownership::prefix_of;
 use super::plan::{PlannedAction, PlannedChange, SitePlan};
 use super::survey::require_permissions;
+use crate::cli::datacenter_names::datacenter_names_in;
 use crate::cli::directory::kind::{self, auth_method, binding_rule, config_entry, key};
 use crate::cli::directory::load::DatacenterNames;
-use crate::cli::directory::object::{OPAQUE_FIELDS, ObjectContent, ObjectId, ObjectKind, ObjectObstacle};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle};
 use crate::cli::directory::site::{ApiSite, find_unknown_datacenter};
 use crate::cli::directory::suggestion;
-
-/// The fields that name datacenters, in any kind of object.
-const DATACENTER_FIELDS: [&str; 5] = ["Datacenter", "Datacenters", "From", "Peer", "To"];
 
 #[derive(Default)]
 pub(super) struct PlanFindings {
@@ -60,18 +57,7 @@ pub(super) fn check_plan(plan: &SitePlan, all: &[&SitePlan], names: &DatacenterN
 
 /// Returns the datacenters that an object names, without patterns and the variables of templates.
 fn named_datacenters(content: &ObjectContent) -> BTreeSet<&str> {
-    let mut names = BTreeSet::new();
-    let mut values = vec![("", &content.fields)];
-    while let Some((field, value)) = values.pop() {
-        match value {
-            Value::String(name) if DATACENTER_FIELDS.contains(&field) => drop(names.insert(name.as_str())),
-            Value::Array(items) => values.extend(items.iter().map(|item| (field, item))),
-            Value::Object(fields) if !OPAQUE_FIELDS.contains(&field) => {
-                values.extend(fields.iter().map(|(name, value)| (name.as_str(), value)));
-            }
-            _ => {}
-        }
-    }
+    let mut names = datacenter_names_in(&content.fields);
     names.retain(|name| !name.contains('*') && !name.contains("${"));
     names
 }
@@ -206,22 +192,4 @@ pub(super) async fn check_permissions(site: &ApiSite, plan: &SitePlan) -> Result
         }
         other => other,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn datacenters_are_found_in_every_field_that_names_one() {
-        let content = ObjectContent::of_body(&json!({
-            "Datacenters": ["a"],
-            "NodeIdentities": [{"NodeName": "n", "Datacenter": "b"}],
-            "Members": [{"Peer": "c"}, {"Peer": "*"}],
-            "Service": {"Failover": {"Datacenters": ["d", "${match(1)}"]}, "NodeMeta": {"Datacenter": "free text"}},
-        }));
-        assert_eq!(Vec::from_iter(named_datacenters(&content)), ["a", "b", "c", "d"]);
-    }
 }
