@@ -16,7 +16,7 @@ use tribune_client::{Client, Error};
 use super::connection::{ConnectionArguments, block_on};
 use super::directory::counted;
 use super::directory::files::{DATACENTERS, KEYS, POLICIES, ROLES};
-use super::directory::object::StoredObjects;
+use super::directory::object::SiteObjects;
 use super::directory::site::{FederationSites, SiteReach, describe_failure};
 use super::incomplete::end_incomplete;
 use super::output::{CommandResult, print, succeed_with};
@@ -51,7 +51,7 @@ pub(super) struct ExportArguments {
 /// What has been read from the federation.
 #[derive(Default)]
 struct FederationExport {
-    sites: BTreeMap<String, StoredObjects>,
+    sites: BTreeMap<String, SiteObjects>,
     /// The folders that have been read in full, so that any other file in them stands for nothing that exists.
     complete_folders: Vec<String>,
     /// The files of keys that exist, but were left out. Deleting one would let `-prune` delete its key.
@@ -66,7 +66,7 @@ pub(super) fn run(arguments: &ExportArguments) -> CommandResult {
     let target = ExportTarget::open(&arguments.directory)?;
     let client = arguments.connection.build_client()?;
     let export = block_on(Box::pin(read_federation(arguments, client)))?;
-    if export.sites.values().all(StoredObjects::is_empty) && !export.omissions.is_empty() {
+    if export.sites.values().all(SiteObjects::is_empty) && !export.omissions.is_empty() {
         bail!("Error: {}\nNothing was written.", export.omissions.join("\nError: "));
     }
 
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: &ExportArguments) -> CommandResult {
     for note in &export.notes {
         eprintln!("Note: {note}");
     }
-    let objects = counted(export.sites.values().map(StoredObjects::len).sum(), "object");
+    let objects = counted(export.sites.values().map(SiteObjects::len).sum(), "object");
     let sites = counted(export.sites.len(), "datacenter");
     let summary = format!("Exported {objects} of {sites} to {}\n", arguments.directory.display());
     if export.omissions.is_empty() {

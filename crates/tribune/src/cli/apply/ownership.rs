@@ -22,7 +22,7 @@ use tribune_client::txn::TxnOperation;
 
 use crate::cli::directory::kind::comparable;
 use crate::cli::directory::kind::key::RECORD_PREFIX;
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, StoredObject, StoredObjects, of_kind};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, SiteObject, SiteObjects, of_kind};
 use crate::cli::directory::secret::redact;
 
 /// The size after which a part takes no more claims. In base64 it is well within the default limit of a transaction.
@@ -83,7 +83,7 @@ impl OwnershipClaim {
     }
 
     /// Claims an object that exists.
-    pub(super) fn existing(id: &ObjectId, stored: &StoredObject) -> Self {
+    pub(super) fn existing(id: &ObjectId, stored: &SiteObject) -> Self {
         Self { create_index: Some(stored.create_index), ..Self::simultaneous(id) }
     }
 
@@ -92,8 +92,8 @@ impl OwnershipClaim {
     }
 
     /// Returns the object, if it exists and is the one that was claimed.
-    fn find<'a>(&self, part: &OwnershipPart, stored: &'a StoredObjects) -> Option<(&'a ObjectId, &'a StoredObject)> {
-        let is_claimed = |(id, object): &(&ObjectId, &StoredObject)| match &self.digest {
+    fn find<'a>(&self, part: &OwnershipPart, stored: &'a SiteObjects) -> Option<(&'a ObjectId, &'a SiteObject)> {
+        let is_claimed = |(id, object): &(&ObjectId, &SiteObject)| match &self.digest {
             Some(digest) => *digest == digest_of(id, &object.content),
             None => object.create_index == self.create_index.unwrap_or(part.create_index),
         };
@@ -158,19 +158,19 @@ impl OwnershipRecord {
     }
 
     /// Returns the directory of each stored object that has one.
-    pub(super) fn owners<'a>(&'a self, stored: &'a StoredObjects) -> BTreeMap<&'a ObjectId, &'a str> {
+    pub(super) fn owners<'a>(&'a self, stored: &'a SiteObjects) -> BTreeMap<&'a ObjectId, &'a str> {
         self.deciding_parts(stored).into_iter().map(|(id, part)| (id, part.directory.as_str())).collect()
     }
 
     /// Returns claims for those of the objects that this run has `created` that have none: a concurrent run has dropped
     /// it while it was pending, or someone has already changed the object.
-    pub(super) fn find_unclaimed(&self, stored: &StoredObjects, created: &[ObjectId]) -> Vec<OwnershipClaim> {
+    pub(super) fn find_unclaimed(&self, stored: &SiteObjects, created: &[ObjectId]) -> Vec<OwnershipClaim> {
         let owners = self.owners(stored);
         let unclaimed = created.iter().filter(|id| owners.get(id).copied() != Some(self.directory()));
         unclaimed.filter_map(|id| Some(OwnershipClaim::existing(id, stored.get(id)?))).collect()
     }
 
-    fn deciding_parts<'a>(&'a self, stored: &'a StoredObjects) -> BTreeMap<&'a ObjectId, &'a OwnershipPart> {
+    fn deciding_parts<'a>(&'a self, stored: &'a SiteObjects) -> BTreeMap<&'a ObjectId, &'a OwnershipPart> {
         let mut deciding = BTreeMap::new();
         for part in &self.parts {
             for (id, _) in part.claims.iter().filter_map(|claim| claim.find(part, stored)) {
@@ -182,7 +182,7 @@ impl OwnershipRecord {
 
     /// Returns the operations that settle the pending claims and drop those without effect, one for each part that
     /// changes. `stored` must have been read after the record, and have every claimed object that exists.
-    pub(super) fn revise(&self, stored: &StoredObjects, unfulfilled: UnfulfilledClaims) -> Vec<TxnOperation> {
+    pub(super) fn revise(&self, stored: &SiteObjects, unfulfilled: UnfulfilledClaims) -> Vec<TxnOperation> {
         let deciding = self.deciding_parts(stored);
         let mut operations = Vec::new();
         for part in self.parts.iter().filter(|part| part.directory == self.directory) {
@@ -264,13 +264,13 @@ mod tests {
 
     use super::*;
 
-    fn policy(rules: &str, create_index: u64) -> (ObjectId, StoredObject) {
+    fn policy(rules: &str, create_index: u64) -> (ObjectId, SiteObject) {
         let content = ObjectContent::of_body(&json!({"Name": "p", "Rules": rules}));
-        (ObjectId::new(ObjectKind::Policy, "p"), StoredObject::new(content, "", create_index, create_index))
+        (ObjectId::new(ObjectKind::Policy, "p"), SiteObject::new(content, "", create_index, create_index))
     }
 
-    fn owner(record: &OwnershipRecord, object: (ObjectId, StoredObject)) -> Option<String> {
-        record.owners(&StoredObjects::from([object])).into_values().next().map(str::to_owned)
+    fn owner(record: &OwnershipRecord, object: (ObjectId, SiteObject)) -> Option<String> {
+        record.owners(&SiteObjects::from([object])).into_values().next().map(str::to_owned)
     }
 
     #[test]
@@ -289,7 +289,7 @@ mod tests {
         let record = record_of("own", vec![("own", 5, vec![OwnershipClaim::pending(&id, &intended.content)])]);
         let key = "tribune/apply/own/5";
         let settled = encode(vec![OwnershipClaim::existing(&id, &intended)]);
-        let revise = |object, unfulfilled| record.revise(&StoredObjects::from([object]), unfulfilled);
+        let revise = |object, unfulfilled| record.revise(&SiteObjects::from([object]), unfulfilled);
         assert_eq!(
             revise(policy("a", 9), UnfulfilledClaims::Drop),
             [TxnOperation::compare_and_set_key(key, &settled, 0, 5)]
@@ -298,14 +298,14 @@ mod tests {
             revise(policy("foreign", 9), UnfulfilledClaims::Drop),
             [TxnOperation::compare_and_delete_key(key, 5)]
         );
-        assert_eq!(record.revise(&StoredObjects::new(), UnfulfilledClaims::Keep), []);
+        assert_eq!(record.revise(&SiteObjects::new(), UnfulfilledClaims::Keep), []);
     }
 
     #[test]
     fn a_created_object_is_claimed_again_after_its_claim_was_dropped() {
         let (id, object) = policy("a", 9);
         let claims = vec![OwnershipClaim::existing(&id, &object)];
-        let stored = StoredObjects::from([(id.clone(), object)]);
+        let stored = SiteObjects::from([(id.clone(), object)]);
         let created = [id];
         assert_eq!(record_of("own", vec![]).find_unclaimed(&stored, &created), claims);
         assert_eq!(record_of("own", vec![("own", 5, claims)]).find_unclaimed(&stored, &created), []);

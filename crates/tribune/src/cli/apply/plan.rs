@@ -1,4 +1,4 @@
-//! Decides the changes of one datacenter from what it should have, what it has, and what the directory owns. It is pure.
+//! Decides the changes of one datacenter from what it should have, what it has, and what the directory owns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::ownership::{OwnershipClaim, UnfulfilledClaims};
 use super::survey::SiteSurvey;
 use crate::cli::directory::kind::{self, config_entry, key};
 use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, StoredObject, WantedObject, WantedObjects, of_kind,
+    ObjectContent, ObjectId, ObjectKind, SiteObject, WantedObject, WantedObjects, of_kind,
 };
 use crate::cli::directory::secret::merge_secrets;
 
@@ -273,7 +273,7 @@ impl PlannedChange {
 fn find_reason_to_keep(
     survey: &SiteSurvey,
     id: &ObjectId,
-    stored: &StoredObject,
+    stored: &SiteObject,
     user: Option<&ObjectId>,
 ) -> Option<String> {
     if let Some(obstacle) = stored.obstacle {
@@ -328,7 +328,7 @@ mod tests {
         for (id, content) in wanted {
             survey.wanted.insert(id, WantedObject { file: "file".to_owned(), content });
         }
-        survey.stored.extend(stored.into_iter().map(|(id, content)| (id, StoredObject::new(content, "", 1, 1))));
+        survey.stored.extend(stored.into_iter().map(|(id, content)| (id, SiteObject::new(content, "", 1, 1))));
         let owned = survey.stored.iter().filter(|(id, _)| id.name.starts_with("own"));
         let claims = owned.map(|(id, stored)| OwnershipClaim::existing(id, stored)).collect();
         survey.record = record_of("dir", vec![("dir", 2, claims)]);

@@ -9,7 +9,7 @@ use tribune_client::{Error, kv};
 use super::ownership::{OwnershipRecord, prefix_of};
 use crate::cli::directory::kind::key::RECORD_PREFIX;
 use crate::cli::directory::kind::{self, binding_rule};
-use crate::cli::directory::object::{ObjectId, ObjectSelection, StoredObjects, WantedObjects};
+use crate::cli::directory::object::{ObjectId, ObjectSelection, SiteObjects, WantedObjects};
 use crate::cli::directory::site::{ApiSite, describe_permission};
 
 /// Maximum number of missing permissions that an error names.
@@ -32,7 +32,7 @@ pub(super) struct SiteSurvey {
     pub(super) name: String,
     pub(super) is_primary: bool,
     pub(super) wanted: WantedObjects,
-    pub(super) stored: StoredObjects,
+    pub(super) stored: SiteObjects,
     pub(super) record: OwnershipRecord,
 }
 

@@ -23,7 +23,7 @@ use tribune_core::acl::AclId;
 use super::object::ObjectKind::{
     AuthMethod, BindingRule, Config, Copy, External, Grant, Key, Node, Policy, Query, Role,
 };
-use super::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects};
+use super::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, SiteObject, SiteObjects};
 use super::secret::redact;
 use super::site::{ACLS_DISABLED, ApiSite};
 use super::suggestion;
@@ -101,7 +101,7 @@ pub(in crate::cli) async fn read_objects(
     site: &ApiSite,
     is_primary: bool,
     selection: &ObjectSelection,
-) -> Result<StoredObjects, Error> {
+) -> Result<SiteObjects, Error> {
     let mut reads = vec![key::read(site, selection.names(Key)).boxed_local()];
     if selection.has_any(&[Policy, Role, AuthMethod, BindingRule]) {
         reads.push(read_acl_objects(site, is_primary, selection).boxed_local());
@@ -118,7 +118,7 @@ pub(in crate::cli) async fn read_objects(
     // A copy in another datacenter may depend on a grant in this one.
     reads.push(replication::read(site, selection).boxed_local());
 
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for (id, object) in try_join_all(reads).await?.into_iter().flatten() {
         // A key that was read with its value comes before the same one as a mere name.
         stored.entry(id).or_insert(object);
@@ -126,11 +126,7 @@ pub(in crate::cli) async fn read_objects(
     Ok(stored)
 }
 
-async fn read_acl_objects(
-    site: &ApiSite,
-    is_primary: bool,
-    selection: &ObjectSelection,
-) -> Result<StoredObjects, Error> {
+async fn read_acl_objects(site: &ApiSite, is_primary: bool, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
     let mut reads = vec![auth_method::read(site, selection).boxed_local(), binding_rule::read(site).boxed_local()];
     if is_primary {
         reads.extend([policy::read(site, selection).boxed_local(), role::read(site).boxed_local()]);
@@ -138,7 +134,7 @@ async fn read_acl_objects(
     match (try_join_all(reads).await, selection) {
         (Ok(parts), _) => Ok(parts.into_iter().flatten().collect()),
         // An export finds out by itself what the token may not read.
-        (Err(Error::Refused { status: ACLS_DISABLED | 403, .. }), ObjectSelection::All) => Ok(StoredObjects::new()),
+        (Err(Error::Refused { status: ACLS_DISABLED | 403, .. }), ObjectSelection::All) => Ok(SiteObjects::new()),
         (Err(error), _) => Err(error),
     }
 }
@@ -148,7 +144,7 @@ pub(in crate::cli) async fn write_object(
     site: &ApiSite,
     id: &ObjectId,
     content: &ObjectContent,
-    stored: Option<&StoredObject>,
+    stored: Option<&SiteObject>,
 ) -> Result<(), Error> {
     match id.kind {
         Policy => write_acl_object::<PolicyEntry>(site, content, stored).await,
@@ -164,7 +160,7 @@ pub(in crate::cli) async fn write_object(
 }
 
 /// Deletes an object.
-pub(in crate::cli) async fn delete_object(site: &ApiSite, id: &ObjectId, stored: &StoredObject) -> Result<(), Error> {
+pub(in crate::cli) async fn delete_object(site: &ApiSite, id: &ObjectId, stored: &SiteObject) -> Result<(), Error> {
     let client = &site.client;
     let datacenter = site.datacenter();
     match id.kind {
@@ -184,7 +180,7 @@ pub(in crate::cli) async fn delete_object(site: &ApiSite, id: &ObjectId, stored:
 async fn write_acl_object<T: AclEntry>(
     site: &ApiSite,
     content: &ObjectContent,
-    stored: Option<&StoredObject>,
+    stored: Option<&SiteObject>,
 ) -> Result<(), Error> {
     let mut content = content.clone();
     content.fields["ID"] = stored.map_or("", |stored| &stored.api_id).into();

@@ -17,7 +17,7 @@ pub(in crate::cli) const OPAQUE_FIELDS: [&str; 6] =
 pub(in crate::cli) type WantedObjects = BTreeMap<ObjectId, WantedObject>;
 
 /// The objects that have been read from one datacenter.
-pub(in crate::cli) type StoredObjects = BTreeMap<ObjectId, StoredObject>;
+pub(in crate::cli) type SiteObjects = BTreeMap<ObjectId, SiteObject>;
 
 /// The kinds of objects. An object refers only to those of an earlier kind. Ownership records store the names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub(in crate::cli) struct WantedObject {
 
 /// An object as a datacenter has it.
 #[derive(Clone, Default)]
-pub(in crate::cli) struct StoredObject {
+pub(in crate::cli) struct SiteObject {
     pub(in crate::cli) content: ObjectContent,
     /// The ID under which the API changes it, if that is not its name.
     pub(in crate::cli) api_id: String,
@@ -191,7 +191,7 @@ impl ObjectContent {
     }
 }
 
-impl StoredObject {
+impl SiteObject {
     pub(in crate::cli) fn new(content: ObjectContent, api_id: &str, create_index: u64, modify_index: u64) -> Self {
         Self { content, api_id: api_id.to_owned(), create_index, modify_index, ..Self::default() }
     }

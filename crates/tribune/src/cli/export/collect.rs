@@ -8,7 +8,7 @@ use tribune_client::{Error, catalog, config_entry, kv, prepared_query};
 
 use crate::cli::directory::kind::{self, binding_rule, key};
 use crate::cli::directory::object::{
-    ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, StoredObject, StoredObjects, of_kind,
+    ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, SiteObject, SiteObjects, of_kind,
 };
 use crate::cli::directory::site::ApiSite;
 
@@ -51,7 +51,7 @@ pub(super) struct KeyFilter<'a> {
 /// What a datacenter contributes to an export.
 #[derive(Default)]
 pub(super) struct CollectedSite {
-    pub(super) objects: StoredObjects,
+    pub(super) objects: SiteObjects,
     /// The objects that do not belong in a directory, by the reason.
     left_out: BTreeMap<String, Vec<ObjectId>>,
     /// The kinds of which the token may not see all, as plural nouns.
@@ -118,7 +118,7 @@ async fn find_hidden(site: &ApiSite) -> Result<BTreeSet<&'static str>, Error> {
 }
 
 impl CollectedSite {
-    fn add(&mut self, id: ObjectId, object: StoredObject, filter: &KeyFilter<'_>) {
+    fn add(&mut self, id: ObjectId, object: SiteObject, filter: &KeyFilter<'_>) {
         match object.obstacle {
             Some(ObjectObstacle::Maintained) => {}
             Some(ObjectObstacle::Hidden) => drop(self.hidden.insert("external services (which needs node:write)")),
@@ -161,7 +161,7 @@ fn find_vaults(names: &[String]) -> Vec<&str> {
     prefixes.filter(|prefix| prefix.ends_with('/')).chain([VAULT_PREFIX]).collect()
 }
 
-fn looks_secret(name: &str, object: &StoredObject) -> bool {
+fn looks_secret(name: &str, object: &SiteObject) -> bool {
     let name = name.to_lowercase();
     let (folders, file) = name.rsplit_once('/').unwrap_or(("", &name));
     let word = file.replace(['-', '_', '.'], "");
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn secrets_are_recognized_by_name_or_value() {
         let check = |name, value: &str| {
-            let mut object = StoredObject::default();
+            let mut object = SiteObject::default();
             object.content.value = value.as_bytes().into();
             looks_secret(name, &object)
         };
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn an_object_that_apply_would_reject_is_left_out() {
         let method = serde_json::json!({"Name": "sso", "Type": "oidc", "Config": {"OIDCClientSecret": "hunter2"}});
-        let object = StoredObject::new(ObjectContent::of_body(&method), "", 1, 1);
+        let object = SiteObject::new(ObjectContent::of_body(&method), "", 1, 1);
         let mut collected = CollectedSite::default();
         let filter = KeyFilter { excluded: &[], includes_secrets: false };
         collected.add(ObjectId::new(ObjectKind::AuthMethod, "sso"), object, &filter);

@@ -11,7 +11,7 @@ use tribune_core::kv_replication::KV_COPY_BYTES_DEFAULT;
 
 use crate::cli::directory::files::{DATACENTERS, KEYS, POLICIES, ROLES, is_skipped};
 use crate::cli::directory::kind::{self, key, policy, replication};
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, StoredObjects, of_kind};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, SiteObjects, of_kind};
 use crate::cli::directory::secret::redact;
 
 /// The length to which an object's name is cut in that of its file.
@@ -33,7 +33,7 @@ struct ExportLayout {
     taken: BTreeSet<String>,
 }
 
-pub(super) fn lay_out(sites: &BTreeMap<String, StoredObjects>) -> ExportedFiles {
+pub(super) fn lay_out(sites: &BTreeMap<String, SiteObjects>) -> ExportedFiles {
     let mut layout = ExportLayout::default();
     for (name, objects) in sites {
         let folder = format!("{DATACENTERS}/{}", stem_of(name));
@@ -47,7 +47,7 @@ pub(super) fn lay_out(sites: &BTreeMap<String, StoredObjects>) -> ExportedFiles 
 }
 
 impl ExportLayout {
-    fn add_object(&mut self, site: &str, id: &ObjectId, content: &ObjectContent, objects: &StoredObjects) {
+    fn add_object(&mut self, site: &str, id: &ObjectId, content: &ObjectContent, objects: &SiteObjects) {
         let fields = &content.fields;
         match id.kind {
             ObjectKind::Policy => self.add_policy(&id.name, content),
@@ -101,7 +101,7 @@ impl ExportLayout {
     }
 
     /// Writes a grant and its copy as one `To` in the source's folder, and any other side on its own.
-    fn add_replication(&mut self, site: &str, name: &str, sites: &BTreeMap<String, StoredObjects>) {
+    fn add_replication(&mut self, site: &str, name: &str, sites: &BTreeMap<String, SiteObjects>) {
         let folder = format!("{site}/{}", kind::REPLICATION);
         let mut documents: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
         for (_, grant) in of_kind(&sites[name], ObjectKind::Grant) {
@@ -123,7 +123,7 @@ impl ExportLayout {
         }
     }
 
-    fn add_keys(&mut self, site: &str, objects: &StoredObjects) {
+    fn add_keys(&mut self, site: &str, objects: &SiteObjects) {
         let keys = || of_kind(objects, ObjectKind::Key);
         let plain = keys().filter(|(_, object)| key::flags_of(&object.content) == 0).map(|(id, _)| id.name.as_str());
         let as_files = choose_files(plain);
@@ -144,7 +144,7 @@ impl ExportLayout {
 }
 
 /// Returns the registration of an instance together with its node, but without the node's checks.
-fn with_node(instance: &ObjectContent, objects: &StoredObjects) -> Value {
+fn with_node(instance: &ObjectContent, objects: &SiteObjects) -> Value {
     let node = objects.get(&ObjectId::new(ObjectKind::Node, instance.text("/Node")));
     let mut document = node.map_or_else(|| json!({"SkipNodeUpdate": true}), |node| node.content.fields.clone());
     for field in ["Node", "Service", "Checks"] {
@@ -153,7 +153,7 @@ fn with_node(instance: &ObjectContent, objects: &StoredObjects) -> Value {
     ObjectContent::of_body(&document).fields
 }
 
-fn has_both_sides(sites: &BTreeMap<String, StoredObjects>, prefix: &str, from: &str, to: &str) -> bool {
+fn has_both_sides(sites: &BTreeMap<String, SiteObjects>, prefix: &str, from: &str, to: &str) -> bool {
     let copy = sites.get(to).and_then(|objects| objects.get(&ObjectId::new(ObjectKind::Copy, prefix)));
     let has_copy = copy.is_some_and(|copy| {
         copy.content.text("/From") == from && replication::bytes_max(&copy.content) == KV_COPY_BYTES_DEFAULT

@@ -129,8 +129,8 @@ impl TargetChanges {
         let count = self.losses().count();
         ensure!(
             count == 0,
-            "Error: the export would overwrite (~) or delete (-) {} in {}:\n{}Nothing was written. Commit or apply your \
-             changes, and add -force.",
+            "Error: the export would overwrite (~) or delete (-) {} in {}:\n{}Nothing was written. Commit or apply \
+             your changes, and add -force.",
             counted(count, "file"),
             root.display(),
             self.losses().take(NAMED_FILES_MAX).collect::<String>()

@@ -10,9 +10,7 @@ use tribune_core::acl::{AclObject, AuthMethod};
 use tribune_core::{Index, Versioned};
 
 use super::{DecodedObject, read_listed, take_field};
-use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects,
-};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, SiteObject, SiteObjects};
 use crate::cli::directory::secret::{KEPT_SECRET, REVIEWER_TOKEN};
 use crate::cli::directory::site::ApiSite;
 
@@ -40,7 +38,7 @@ pub(super) fn validate(body: &[u8]) -> anyhow::Result<AuthMethod> {
 }
 
 /// Lists all auth methods, and reads the configuration of the selected ones, which the list lacks.
-pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
     let listed = site.read(acl::list::<AuthMethodEntry>()).await?.value;
     let entries = try_join_all(listed.into_iter().map(async |entry| {
         if selection.has(&ObjectId::new(ObjectKind::AuthMethod, &entry.name)) {
@@ -49,13 +47,13 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
         Ok(Some(entry))
     }));
 
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for entry in entries.await?.into_iter().flatten() {
         let mut content = ObjectContent::of_body(&entry);
         if let Some(config) = content.fields.get_mut("Config") {
             normalize_reviewer_token(config);
         }
-        let object = StoredObject::new(content, "", entry.create_index, entry.modify_index);
+        let object = SiteObject::new(content, "", entry.create_index, entry.modify_index);
         stored.insert(ObjectId::new(ObjectKind::AuthMethod, entry.name), object);
     }
     Ok(stored)

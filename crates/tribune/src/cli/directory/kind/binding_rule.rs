@@ -15,7 +15,7 @@ use tribune_core::{Command, Index, State};
 
 use super::{DecodedObject, auth_method, explain_decoding, take_field, unused_acl_id};
 use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, StoredObject, StoredObjects, WantedObjects, of_kind,
+    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, SiteObject, SiteObjects, WantedObjects, of_kind,
 };
 use crate::cli::directory::site::ApiSite;
 
@@ -60,13 +60,13 @@ fn name_of(entry: &BindingRuleEntry) -> String {
     name
 }
 
-pub(super) async fn read(site: &ApiSite) -> Result<StoredObjects, Error> {
+pub(super) async fn read(site: &ApiSite) -> Result<SiteObjects, Error> {
     let mut listed = site.read(acl::list::<BindingRuleEntry>()).await?.value;
     listed.sort_by_key(|entry| entry.create_index);
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for entry in listed {
         let content = ObjectContent::of_body(&entry);
-        let mut object = StoredObject::new(content, &entry.id, entry.create_index, entry.modify_index);
+        let mut object = SiteObject::new(content, &entry.id, entry.create_index, entry.modify_index);
         if entry.id.starts_with(MAINTAINED_ID_START) {
             object.obstacle = Some(ObjectObstacle::Maintained);
         }
@@ -80,13 +80,13 @@ pub(super) async fn read(site: &ApiSite) -> Result<StoredObjects, Error> {
 }
 
 /// Returns whether a stored rule grants the same to the same callers as an older one.
-pub(in crate::cli) fn is_repeated(id: &ObjectId, stored: &StoredObject) -> bool {
+pub(in crate::cli) fn is_repeated(id: &ObjectId, stored: &SiteObject) -> bool {
     id.kind == ObjectKind::BindingRule && id.name.ends_with(&format!(" (repeated as {})", stored.api_id))
 }
 
 /// Gives each stored rule that a file has edited the name of the edited one. That is the rule with the file's `ID`, or
 /// else one of the `owned` rules that grants the same or has the same selector. The directory no longer defines either.
-pub(in crate::cli) fn match_edited(wanted: &WantedObjects, stored: &mut StoredObjects, owned: &BTreeSet<ObjectId>) {
+pub(in crate::cli) fn match_edited(wanted: &WantedObjects, stored: &mut SiteObjects, owned: &BTreeSet<ObjectId>) {
     type RuleMatcher = fn(&ObjectContent, &ObjectContent) -> bool;
     let by_id: RuleMatcher = |new, old| new.text("/ID").eq_ignore_ascii_case(old.text("/ID"));
     let by_grant: RuleMatcher =

@@ -8,9 +8,7 @@ use tribune_client::{Error, config_entry};
 use tribune_core::{Index, Versioned};
 
 use super::DecodedObject;
-use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects,
-};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, SiteObject, SiteObjects};
 use crate::cli::directory::site::{ApiSite, require_applied};
 
 pub(super) fn decode(document: Value) -> anyhow::Result<Vec<DecodedObject>> {
@@ -24,12 +22,12 @@ fn id_of(content: &ObjectContent) -> ObjectId {
     ObjectId::new(ObjectKind::Config, format!("{}/{}", content.text("/Kind"), content.text("/Name")))
 }
 
-pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
     let lists = try_join_all(STORED_KINDS.map(|kind| list_entries(site, kind.as_str(), selection))).await?;
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for entry in lists.into_iter().flatten() {
         let index = |field: &str| entry[field].as_u64().unwrap_or_default();
-        let object = StoredObject::new(ObjectContent::of_body(&entry), "", index("CreateIndex"), index("ModifyIndex"));
+        let object = SiteObject::new(ObjectContent::of_body(&entry), "", index("CreateIndex"), index("ModifyIndex"));
         stored.insert(id_of(&object.content), object);
     }
     Ok(stored)
@@ -51,12 +49,12 @@ async fn list_entries(site: &ApiSite, kind: &str, selection: &ObjectSelection) -
     }
 }
 
-pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&StoredObject>) -> Result<(), Error> {
+pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&SiteObject>) -> Result<(), Error> {
     let index = stored.map_or(0, |stored| stored.modify_index);
     require_applied(site.send(site.client.put_config_entry(&content.fields, Some(index), site.datacenter())).await?)
 }
 
-pub(super) async fn delete(site: &ApiSite, stored: &StoredObject) -> Result<(), Error> {
+pub(super) async fn delete(site: &ApiSite, stored: &SiteObject) -> Result<(), Error> {
     let kind = stored.content.text("/Kind");
     let name = stored.content.text("/Name");
     let deletion = site.client.delete_config_entry(kind, name, Some(stored.modify_index), site.datacenter());

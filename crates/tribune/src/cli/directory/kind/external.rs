@@ -18,7 +18,7 @@ use tribune_core::{CheckDefinition, CheckKind, Command};
 
 use super::{DecodedObject, explain_decoding, take_field};
 use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, StoredObject, StoredObjects,
+    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, SiteObject, SiteObjects,
 };
 use crate::cli::directory::site::ApiSite;
 
@@ -156,8 +156,8 @@ pub(super) fn make_comparable(content: &mut ObjectContent) {
 }
 
 /// Reads the selected nodes with all that is on them. [`ObjectSelection::All`] stands for the nodes without an agent.
-pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
-    let mut stored = StoredObjects::new();
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
+    let mut stored = SiteObjects::new();
     let mut names: BTreeSet<String> = selection.names(ObjectKind::Node).into_iter().map(str::to_owned).collect();
     names.extend(selection.names(ObjectKind::External).iter().map(|name| split_name(name).1.to_owned()));
     if matches!(selection, ObjectSelection::All) {
@@ -167,7 +167,7 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
                 Some(ObjectObstacle::Agent) => {}
                 obstacle => {
                     let id = ObjectId::new(ObjectKind::Node, node.node);
-                    stored.insert(id, StoredObject { obstacle, ..StoredObject::default() });
+                    stored.insert(id, SiteObject { obstacle, ..SiteObject::default() });
                 }
             }
         }
@@ -192,13 +192,13 @@ fn obstacle_of(node: &NodeBody) -> Option<ObjectObstacle> {
     if is_external { None } else { Some(ObjectObstacle::NotExternal) }
 }
 
-async fn read_node(site: &ApiSite, name: &str) -> Result<StoredObjects, Error> {
+async fn read_node(site: &ApiSite, name: &str) -> Result<SiteObjects, Error> {
     let (response, checks) = try_join(site.read(catalog::node(name).raw()), site.read(health::node(name))).await?;
     let malformed =
         |error: serde_json::Error| Error::Malformed { address: site.name.clone(), reason: error.to_string() };
     let raw: Value = serde_json::from_str(response.value.get()).map_err(malformed)?;
     let found: Option<NodeServices> = serde_json::from_value(raw.clone()).map_err(malformed)?;
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     // The endpoint also finds a node by its ID.
     let Some(NodeServices { node, services }) = found.filter(|found| found.node.node.eq_ignore_ascii_case(name)) else {
         return Ok(stored);
@@ -229,7 +229,7 @@ async fn read_node(site: &ApiSite, name: &str) -> Result<StoredObjects, Error> {
     if response.is_filtered {
         // This stands for the hidden instances, so that the node does not count as empty.
         let content = ObjectContent::of_body(&json!({"Node": node.node}));
-        let hidden = StoredObject { content, obstacle: Some(ObjectObstacle::Hidden), ..StoredObject::default() };
+        let hidden = SiteObject { content, obstacle: Some(ObjectObstacle::Hidden), ..SiteObject::default() };
         stored.insert(instance_id("(hidden)", &node.node), hidden);
     }
     Ok(stored)
@@ -241,7 +241,7 @@ fn with_checks(
     service_id: &str,
     all_checks: &[HealthCheck],
     build_content: impl FnOnce(&[HealthCheck]) -> ObjectContent,
-) -> StoredObject {
+) -> SiteObject {
     let mut checks = all_checks.to_vec();
     checks.retain(|it| it.service_id.eq_ignore_ascii_case(service_id) && ReservedCheck::of(&it.check_id).is_none());
     let mut defined = checks.clone();
@@ -255,7 +255,7 @@ fn with_checks(
             }
         }
     }
-    StoredObject { content: build_content(&defined), checks, obstacle, ..StoredObject::default() }
+    SiteObject { content: build_content(&defined), checks, obstacle, ..SiteObject::default() }
 }
 
 /// Returns whether the server has withheld a check's URL or command, as it does without `node:write`.
@@ -265,7 +265,7 @@ fn lacks_target(check: &HealthCheck) -> bool {
 }
 
 /// Writes a node or an instance together with its checks, so that a new one is not in service without them.
-pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&StoredObject>) -> Result<(), Error> {
+pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&SiteObject>) -> Result<(), Error> {
     let body =
         RegistrationBody::from_body(&content.to_body()).map_err(|error| Error::InvalidArgument(error.to_string()))?;
     let modify_index = stored.map_or(0, |stored| stored.modify_index);
@@ -316,7 +316,7 @@ fn with_health(check: HealthCheck, old: Option<&HealthCheck>, is_same_address: b
     }
 }
 
-pub(super) async fn delete(site: &ApiSite, kind: ObjectKind, stored: &StoredObject) -> Result<(), Error> {
+pub(super) async fn delete(site: &ApiSite, kind: ObjectKind, stored: &SiteObject) -> Result<(), Error> {
     let node = stored.content.text("/Node");
     if kind == ObjectKind::External {
         let id = stored.content.text("/Service/ID");

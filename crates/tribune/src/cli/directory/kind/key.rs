@@ -13,7 +13,7 @@ use tribune_client::txn::{OPERATIONS_MAX, TxnOperation};
 use tribune_core::nacos_flags;
 
 use super::DecodedObject;
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle, StoredObject, StoredObjects};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle, SiteObject, SiteObjects};
 use crate::cli::directory::site::{ApiSite, require_applied};
 
 pub(in crate::cli) const KEY_LIST_FILE: &str = "keys.json";
@@ -53,12 +53,11 @@ pub(in crate::cli) fn inherit_flags(key: &str, wanted: &mut ObjectContent, store
 }
 
 /// Reads these keys, and no others: a prefix may hold far more, such as the storage of Vault.
-pub(in crate::cli) async fn read(site: &ApiSite, keys: Vec<&str>) -> Result<StoredObjects, Error> {
+pub(in crate::cli) async fn read(site: &ApiSite, keys: Vec<&str>) -> Result<SiteObjects, Error> {
     let batches = try_join_all(keys.chunks(OPERATIONS_MAX).map(|batch| read_batch(site, batch))).await?;
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for pair in batches.into_iter().flatten() {
-        let mut object =
-            StoredObject::new(content_of(&pair.value, pair.flags), "", pair.create_index, pair.modify_index);
+        let mut object = SiteObject::new(content_of(&pair.value, pair.flags), "", pair.create_index, pair.modify_index);
         if !pair.session.is_empty() || [LOCK_FLAGS, SEMAPHORE_FLAGS].contains(&pair.flags) {
             object.obstacle = Some(ObjectObstacle::Lock);
         }
@@ -88,7 +87,7 @@ pub(super) async fn write(
     site: &ApiSite,
     key: &str,
     content: &ObjectContent,
-    stored: Option<&StoredObject>,
+    stored: Option<&SiteObject>,
 ) -> Result<(), Error> {
     require_applied(put_at(site, key, content, stored.map_or(0, |stored| stored.modify_index)).await?)
 }
@@ -104,12 +103,12 @@ async fn put_at(site: &ApiSite, key: &str, content: &ObjectContent, index: u64) 
 }
 
 /// Returns the operation that writes a key unless it has changed since it was read.
-pub(in crate::cli) fn writing(key: &str, content: &ObjectContent, stored: Option<&StoredObject>) -> TxnOperation {
+pub(in crate::cli) fn writing(key: &str, content: &ObjectContent, stored: Option<&SiteObject>) -> TxnOperation {
     let index = stored.map_or(0, |stored| stored.modify_index);
     TxnOperation::compare_and_set_key(key, &content.value, flags_of(content), index)
 }
 
 /// Returns the operation that deletes a key unless it has changed since it was read.
-pub(in crate::cli) fn deletion(key: &str, stored: &StoredObject) -> TxnOperation {
+pub(in crate::cli) fn deletion(key: &str, stored: &SiteObject) -> TxnOperation {
     TxnOperation::compare_and_delete_key(key, stored.modify_index)
 }

@@ -14,7 +14,7 @@ use tribune_core::state::AclTable;
 use super::{DecodedObject, explain_decoding, read_listed, unused_acl_id};
 use crate::cli::directory::files::{POLICIES, document_stem, read_document, read_text};
 use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, StoredObject, StoredObjects,
+    ObjectContent, ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, SiteObject, SiteObjects,
 };
 use crate::cli::directory::site::ApiSite;
 
@@ -63,7 +63,7 @@ fn read_meta(file: &Path, entry: &mut PolicyEntry) -> anyhow::Result<()> {
 }
 
 /// Lists all policies, and reads the rules of the selected ones, which the list lacks.
-pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
     let listed = site.read(acl::list::<PolicyEntry>()).await?.value;
     let entries = try_join_all(listed.into_iter().map(async |entry| {
         if selection.has(&ObjectId::new(ObjectKind::Policy, &entry.name)) {
@@ -73,9 +73,9 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
     }));
 
     let builtin = builtin_policies();
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for entry in entries.await?.into_iter().flatten() {
-        let mut object = StoredObject::new(canonical(&entry), &entry.id, entry.create_index, entry.modify_index);
+        let mut object = SiteObject::new(canonical(&entry), &entry.id, entry.create_index, entry.modify_index);
         if builtin.iter().any(|policy| policy.id.as_str() == entry.id) {
             object.obstacle = Some(ObjectObstacle::Maintained);
         }

@@ -7,7 +7,7 @@ use tribune_client::Error;
 use tribune_client::prepared_query::{self, PreparedQueryJson};
 
 use super::{DecodedObject, take_field, to_entry};
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle, StoredObject, StoredObjects};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle, SiteObject, SiteObjects};
 use crate::cli::directory::site::ApiSite;
 
 pub(super) fn decode(mut document: Value) -> anyhow::Result<Vec<DecodedObject>> {
@@ -24,14 +24,14 @@ pub(super) fn decode(mut document: Value) -> anyhow::Result<Vec<DecodedObject>> 
     Ok(vec![DecodedObject::new(ObjectKind::Query, &query.name, canonical(&query))])
 }
 
-pub(super) async fn read(site: &ApiSite) -> Result<StoredObjects, Error> {
-    let mut stored = StoredObjects::new();
+pub(super) async fn read(site: &ApiSite) -> Result<SiteObjects, Error> {
+    let mut stored = SiteObjects::new();
     for query in site.read(prepared_query::list()).await?.value {
         // Of the queries without a name, only the template for all names is more than an application's own.
         if query.name.is_empty() && query.template.kind.is_empty() {
             continue;
         }
-        let mut object = StoredObject::new(canonical(&query), &query.id, query.create_index, query.modify_index);
+        let mut object = SiteObject::new(canonical(&query), &query.id, query.create_index, query.modify_index);
         if !query.session.is_empty() {
             object.obstacle = Some(ObjectObstacle::Session);
         }
@@ -48,7 +48,7 @@ fn canonical(query: &PreparedQueryJson) -> ObjectContent {
     ObjectContent::of_body(&body)
 }
 
-pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&StoredObject>) -> Result<(), Error> {
+pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&SiteObject>) -> Result<(), Error> {
     let id = stored.map(|stored| stored.api_id.clone()).unwrap_or_default();
     let query = PreparedQueryJson { id, ..to_entry(content)? };
     site.send(site.client.put_prepared_query(&query, site.datacenter())).await

@@ -12,9 +12,7 @@ use tribune_core::kv_replication::KV_COPY_BYTES_DEFAULT;
 
 use super::key::RECORD_PREFIX;
 use super::{DecodedObject, explain_decoding};
-use crate::cli::directory::object::{
-    ObjectContent, ObjectId, ObjectKind, ObjectSelection, StoredObject, StoredObjects,
-};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, SiteObject, SiteObjects};
 use crate::cli::directory::site::{ApiSite, find_unknown_datacenter};
 
 const NAME_SEPARATOR: &str = " to ";
@@ -92,19 +90,19 @@ pub(in crate::cli) fn bytes_max(copy: &ObjectContent) -> u64 {
 }
 
 /// Reads all grants and copies, and the names of the keys that are in the way of a selected copy.
-pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<StoredObjects, Error> {
+pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<SiteObjects, Error> {
     let listed = site.read(kv_replication::list()).await?.value;
     let grants = listed.allowed.iter().map(|allowed| grant(&allowed.prefix, &allowed.to));
     let copies = listed.copies.iter().map(|copied| copy(&copied.prefix, &copied.from, copied.bytes_max));
-    let mut stored = StoredObjects::new();
+    let mut stored = SiteObjects::new();
     for DecodedObject { id, content } in grants.chain(copies) {
-        stored.insert(id, StoredObject { content, ..StoredObject::default() });
+        stored.insert(id, SiteObject { content, ..SiteObject::default() });
     }
 
     for prefix in selection.names(ObjectKind::Copy) {
         if !stored.contains_key(&ObjectId::new(ObjectKind::Copy, prefix)) {
             for key in site.read(kv::list_names(prefix, "")).await?.value {
-                stored.insert(ObjectId::new(ObjectKind::Key, key), StoredObject::default());
+                stored.insert(ObjectId::new(ObjectKind::Key, key), SiteObject::default());
             }
         }
     }

@@ -11,7 +11,7 @@ use tribune_core::state::AclTable;
 use tribune_core::{Index, Versioned};
 
 use super::{DecodedObject, explain_decoding, take_field, unused_acl_id};
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, StoredObject, StoredObjects};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, SiteObject, SiteObjects};
 use crate::cli::directory::site::ApiSite;
 
 pub(in crate::cli::directory) fn decode(mut document: Value) -> anyhow::Result<DecodedObject> {
@@ -34,10 +34,10 @@ pub(in crate::cli::directory) fn decode(mut document: Value) -> anyhow::Result<D
     Ok(DecodedObject::new(ObjectKind::Role, &entry.name, canonical(&entry)))
 }
 
-pub(super) async fn read(site: &ApiSite) -> Result<StoredObjects, Error> {
-    let mut stored = StoredObjects::new();
+pub(super) async fn read(site: &ApiSite) -> Result<SiteObjects, Error> {
+    let mut stored = SiteObjects::new();
     for entry in site.read(acl::list::<RoleEntry>()).await?.value {
-        let object = StoredObject::new(canonical(&entry), &entry.id, entry.create_index, entry.modify_index);
+        let object = SiteObject::new(canonical(&entry), &entry.id, entry.create_index, entry.modify_index);
         stored.insert(ObjectId::new(ObjectKind::Role, entry.name), object);
     }
     Ok(stored)
