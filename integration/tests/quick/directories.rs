@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tribune_integration::agent::{Agent, contains};
+use tribune_integration::step::wait;
 use tribune_integration::{NodeSettings, TestNode};
 
 use crate::fixtures::directory::TestDirectory;
@@ -295,4 +296,29 @@ fn every_key_survives_an_export_into_another_cluster() {
     directory.remove("datacenters");
     directory.run(&target, "apply -prune", 0, &["Applied 14 changes"]);
     assert_eq!(read(&target, "kv/?keys"), json!([]));
+}
+
+#[test]
+fn a_traffic_rule_is_applied_with_the_permission_of_its_service() {
+    let (_node, agent) = start();
+    let rules = r#"service "web" { policy = "write" } key_prefix "tribune/apply/team/" { policy = "write" }"#;
+    let team = agent.using(&agent.create_token("team", rules).unwrap());
+    let file = "datacenters/_all/config/web.hcl";
+    let shares = r#"Shares = [{ Tag = "green", Share = 0 }, { Tag = "blue", Share = 100 }]"#;
+    let directory =
+        TestDirectory::with("team", &[(file, &format!("Kind = \"service-traffic\", Name = \"web\", {shares}"))]);
+    // The leader enables the kind once all servers support it.
+    wait("the rule is created", || directory.try_run(&team, "apply", 0, &["+ config service-traffic/web"]).map(drop));
+    directory.assert_settled(&[&agent]);
+    directory.edit(file, "Share = 0", "Share = 10");
+    directory.run(&team, "apply", 0, &["~ config service-traffic/web (Shares)"]);
+
+    let copy = TestDirectory::empty();
+    copy.run(&agent, "export", 0, &[]);
+    contains(&copy.files()["datacenters/dc1/config/service-traffic-web.json"], &["green"]).unwrap();
+    copy.assert_settled(&[&agent]);
+    directory.edit(file, "\"web\"", "\"pay\"");
+    directory.run(&team, "apply", 1, &["lacks service:read on \"pay\""]);
+    directory.remove(file);
+    directory.run(&team, "apply -prune", 0, &["- config service-traffic/web"]);
 }
