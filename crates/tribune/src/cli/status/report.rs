@@ -485,6 +485,8 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            traffic_rules: Vec::new(),
+            unsteered: Default::default(),
             quota: None,
             alerts: None,
             webhook_elsewhere: None,

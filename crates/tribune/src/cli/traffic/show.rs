@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_says_why_shares_differ() {
+    fn the_table_explains_differing_shares() {
         let row = |tag, share, effective, healthy| {
             json!({
                 "Tag": tag, "Share": share, "WantedPercent": share, "EffectivePercent": effective,
