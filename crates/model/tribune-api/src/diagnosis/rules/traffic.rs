@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_share_that_nobody_takes_is_reported() {
+    fn only_an_unserved_share_is_reported() {
         assert_eq!(kinds(vec![rule(10, 0, 1)], &[]), [Kind::TrafficShareUnserved]);
         assert_eq!(kinds(vec![rule(10, 1, 2), rule(0, 0, 1), rule(10, 0, 0)], &[]), []);
     }
