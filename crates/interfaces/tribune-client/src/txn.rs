@@ -25,8 +25,14 @@ struct RejectedTxn {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ReadKeysBody {
-    results: Option<Vec<ReadKeyBody>>,
+struct TxnReadBody<T> {
+    results: Option<Vec<T>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReadCheckBody {
+    check: HealthCheck,
 }
 
 #[derive(Deserialize)]
@@ -123,9 +129,23 @@ impl Client {
     pub async fn read_keys(&self, keys: &[&str], datacenter: Option<&str>) -> Result<Vec<KvPair>, Error> {
         let body: Vec<Value> = keys.iter().map(|key| json!({"KV": {"Verb": "get-or-empty", "Key": key}})).collect();
         let request = ApiRequest::put(&["txn"]).with_parameter("consistent", "").with_json(&body)?;
-        let read: ReadKeysBody = self.send_change_and_decode(&request.in_datacenter(datacenter)).await?;
+        let read: TxnReadBody<ReadKeyBody> = self.send_change_and_decode(&request.in_datacenter(datacenter)).await?;
         let entries = read.results.into_iter().flatten().map(|result| result.entry);
         Ok(entries.filter(|entry| entry.modify_index != 0).collect())
+    }
+
+    /// Reads a check from a state that a quorum has confirmed. With `node:write` its request is included, also from
+    /// another datacenter, but with masks for the credentials. Fails with status 409 if it does not exist.
+    pub async fn read_check(
+        &self,
+        node: &str,
+        id: &str,
+        datacenter: Option<&str>,
+    ) -> Result<Option<HealthCheck>, Error> {
+        let body = json!([{"Check": {"Verb": "get", "Check": {"Node": node, "CheckID": id}}}]);
+        let request = ApiRequest::put(&["txn"]).with_parameter("consistent", "").with_json(&body)?;
+        let read: TxnReadBody<ReadCheckBody> = self.send_change_and_decode(&request.in_datacenter(datacenter)).await?;
+        Ok(read.results.into_iter().flatten().next().map(|result| result.check))
     }
 
     /// Like [`Client::transact`], in `datacenter` or that of the agent.
