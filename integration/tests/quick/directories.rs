@@ -322,3 +322,41 @@ fn a_traffic_rule_is_applied_with_the_permission_of_its_service() {
     directory.remove(file);
     directory.run(&team, "apply -prune", 0, &["- config service-traffic/web"]);
 }
+
+#[test]
+fn an_export_keeps_the_files_that_match_or_that_it_cannot_replace() {
+    let (_node, agent) = start();
+    let directory = with_every_kind();
+    directory.write("datacenters/dc1/keys/jobs/a", "1");
+    directory.write("datacenters/_all/keys/db/password", "1");
+    directory.write("datacenters/dc1/keys.json", r#"[{"key": "api_key", "flags": 3, "value": "eA=="}]"#);
+    directory.run(&agent, "apply", 0, &[]);
+    let before = directory.files();
+
+    put(&agent, "acl/role", &json!({"Name": "by-hand"}));
+    set_key(&agent, "flagged", b"", 1);
+    directory.run(&agent, "export -force -exclude=jobs/ -datacenter=dc1", 0, &[]);
+    let after = directory.files();
+    let changed: Vec<_> = before.keys().filter(|path| after.get(*path) != before.get(*path)).collect();
+    assert_eq!(changed, ["datacenters/dc1/keys.json"]);
+    assert!(after.contains_key("roles/by-hand.json"));
+    directory.assert_settled(&[&agent]);
+
+    directory.edit("policies/shop.meta.hcl", "The shop", "Never applied");
+    directory.edit("datacenters/_all/config/sites.hcl", "\"sites\"", "\"other\"");
+    directory.run(&agent, "export -force", 0, &["- policies/shop.meta.hcl", "- datacenters/_all/config/sites.hcl"]);
+    directory.assert_settled(&[&agent]);
+}
+
+#[test]
+fn a_rate_limit_only_slows_an_apply_down() {
+    let mut settings = NodeSettings::with_access_control();
+    settings.configuration["limits"] = json!({"request_limits": {"mode": "enforcing", "write_rate": 4}});
+    let node = TestNode::start_with(settings).unwrap();
+    let agent = Agent::at("server", node.http(), node.dns(), None);
+    let directory = TestDirectory::with("team", &[]);
+    for number in 0..48 {
+        directory.write(&format!("policies/p{number}.hcl"), SHOP_RULES);
+    }
+    directory.run(&agent, "apply", 0, &["Applied 48 changes"]);
+}

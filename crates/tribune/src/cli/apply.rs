@@ -23,6 +23,7 @@ use super::connection::{ConnectionArguments, block_on};
 use super::directory::counted;
 use super::directory::load::{DatacenterNames, LoadedDirectory};
 use super::directory::object::WantedObjects;
+use super::directory::secret::supply_secrets;
 use super::directory::site::{ApiSite, FederationSites, SiteReach, describe_failure};
 use super::output::{CommandResult, OutputFormat};
 use super::transfer_progress::{start_waiting, waiting_line};
@@ -77,7 +78,7 @@ struct ApplyFindings {
 }
 
 pub(super) fn run(arguments: &ApplyArguments) -> CommandResult {
-    let directory = LoadedDirectory::load(&arguments.directory, arguments.secrets_dir.as_deref())?;
+    let directory = LoadedDirectory::load(&arguments.directory)?;
     print_notes(directory.skipped.iter().map(|path| format!("{path} is hidden or a leftover, and is not read")));
     refuse_problems(directory.problems.iter().cloned().collect())?;
     let client = arguments.connection.build_client()?;
@@ -92,16 +93,24 @@ async fn apply_directory(arguments: &ApplyArguments, mut directory: LoadedDirect
         unrestricted: unrestricted.map(|site| site.name.clone()).collect(),
         primary: federation.primary.clone(),
     };
-    let wanted = directory.assign(&names);
+    let mut wanted = directory.assign(&names);
     let mut findings = ApplyFindings { problems: directory.problems.into_iter().collect(), ..ApplyFindings::default() };
     if wanted.contains_key(&names.primary) && !names.known.contains(&names.primary) {
         findings.problems.insert(format!("the primary {} is not in the federation", names.primary));
+    }
+    let sites = federation.select(&arguments.datacenter)?;
+    // Whoever applies one datacenter need not have the secrets of the others.
+    for site in sites.iter().filter(|site| site.reach != SiteReach::Restricted) {
+        for (id, object) in wanted.get_mut(&site.name).into_iter().flatten() {
+            if let Err(error) = supply_secrets(id.kind, &mut object.content, arguments.secrets_dir.as_deref()) {
+                findings.problems.insert(format!("{}: {error:#}", object.file));
+            }
+        }
     }
     refuse_problems(std::mem::take(&mut findings.problems))?;
 
     let progress = waiting_line("Reading the datacenters");
     start_waiting(&progress);
-    let sites = federation.select(&arguments.datacenter)?;
     let mut plans = plan_sites(arguments, &sites, &directory.id, &names.primary, wanted, &mut findings).await;
     let mut notes = BTreeSet::new();
     let all_plans: Vec<&SitePlan> = plans.iter().map(|(_, plan)| plan).collect();
@@ -144,7 +153,7 @@ async fn plan_sites<'a>(
         // A datacenter without files is only read for what earlier applies have left in it.
         let is_required = arguments.prune || !wanted.is_empty();
         match site.reach {
-            SiteReach::Restricted if wanted.is_empty() => continue,
+            SiteReach::Restricted if wanted.is_empty() && arguments.datacenter.is_empty() => continue,
             SiteReach::Restricted => {
                 findings.skipped.insert(site.name.clone(), site.explain_restriction());
                 continue;

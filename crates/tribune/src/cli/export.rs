@@ -1,12 +1,14 @@
 //! `tribune export`: writes what the federation has into a directory that `tribune apply` reads.
 //!
-//! [`collect`] reads a datacenter, [`layout`] turns its objects into files, and [`target`] writes those.
+//! [`collect`] reads a datacenter, [`existing`] finds the files that stay, [`layout`] turns the other objects into
+//! files, and [`target`] writes those.
 
 mod collect;
+mod existing;
 mod layout;
 mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
@@ -15,13 +17,14 @@ use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on};
 use super::directory::counted;
-use super::directory::files::{DATACENTERS, KEYS, POLICIES, ROLES};
+use super::directory::files::{DATACENTERS, POLICIES, ROLES};
+use super::directory::load::DatacenterNames;
 use super::directory::object::SiteObjects;
 use super::directory::site::{FederationSites, SiteReach, describe_failure};
 use super::incomplete::end_incomplete;
 use super::output::{CommandResult, print, succeed_with};
 use super::transfer_progress::{start_waiting, waiting_line};
-use collect::KeyFilter;
+use collect::{KeyFilter, LeftOutObjects};
 use target::ExportTarget;
 
 /// Writes the policies, roles, auth methods, binding rules, configuration entries, prepared queries, external services,
@@ -51,11 +54,12 @@ pub(super) struct ExportArguments {
 /// What has been read from the federation.
 #[derive(Default)]
 struct FederationExport {
+    names: DatacenterNames,
     sites: BTreeMap<String, SiteObjects>,
-    /// The folders that have been read in full, so that any other file in them stands for nothing that exists.
+    /// The folders that have been read in full, so that a faulty file in them stands for nothing that exists.
     complete_folders: Vec<String>,
-    /// The files of keys that exist, but were left out. Deleting one would let `-prune` delete its key.
-    kept_files: BTreeSet<String>,
+    /// What was left out of each datacenter that has been read in full. Anything else that it lacks does not exist.
+    left_out: BTreeMap<String, LeftOutObjects>,
     /// What was left out on purpose.
     notes: Vec<String>,
     /// What could not be read.
@@ -65,14 +69,17 @@ struct FederationExport {
 pub(super) fn run(arguments: &ExportArguments) -> CommandResult {
     let target = ExportTarget::open(&arguments.directory)?;
     let client = arguments.connection.build_client()?;
-    let export = block_on(Box::pin(read_federation(arguments, client)))?;
+    let mut export = block_on(Box::pin(read_federation(arguments, client)))?;
     if export.sites.values().all(SiteObjects::is_empty) && !export.omissions.is_empty() {
         bail!("Error: {}\nNothing was written.", export.omissions.join("\nError: "));
     }
 
-    let files = layout::lay_out(&export.sites);
+    let objects = counted(export.sites.values().map(SiteObjects::len).sum(), "object");
+    let existing = existing::reconcile(target.decode(), &mut export);
+    let files = layout::lay_out(&export.sites, &existing.kept);
     let is_obsolete = |path: &str| {
-        export.complete_folders.iter().any(|folder| path.starts_with(folder)) && !export.kept_files.contains(path)
+        let is_covered = export.complete_folders.iter().any(|folder| path.starts_with(folder));
+        !existing.kept.contains(path) && (existing.replaced.contains(path) || is_covered)
     };
     let changes = target.compare(&files, is_obsolete)?;
     if !arguments.force {
@@ -84,7 +91,6 @@ pub(super) fn run(arguments: &ExportArguments) -> CommandResult {
     for note in &export.notes {
         eprintln!("Note: {note}");
     }
-    let objects = counted(export.sites.values().map(SiteObjects::len).sum(), "object");
     let sites = counted(export.sites.len(), "datacenter");
     let summary = format!("Exported {objects} of {sites} to {}\n", arguments.directory.display());
     if export.omissions.is_empty() {
@@ -98,7 +104,13 @@ async fn read_federation(arguments: &ExportArguments, client: Client) -> anyhow:
     let progress = waiting_line("Reading the datacenters");
     start_waiting(&progress);
     let federation = FederationSites::discover(&client).await?;
-    let mut export = FederationExport::default();
+    // `_all` also stands for a restricted datacenter, when the directory is applied there.
+    let names = DatacenterNames {
+        known: federation.names(),
+        unrestricted: federation.names(),
+        primary: federation.primary.clone(),
+    };
+    let mut export = FederationExport { names, ..FederationExport::default() };
     let mut sites = federation.select(&arguments.datacenter)?;
     for site in sites.extract_if(.., |site| site.reach == SiteReach::Restricted) {
         export.omissions.push(format!("{}: {}", site.name, site.explain_restriction()));
@@ -118,8 +130,8 @@ async fn read_federation(arguments: &ExportArguments, client: Client) -> anyhow:
             }
         };
         export.notes.extend(collected.describe_left_out().map(|note| format!("{name}: {note}")));
-        export.kept_files.extend(collected.left_out_keys().map(|key| format!("{DATACENTERS}/{name}/{KEYS}/{key}")));
         if collected.hidden.is_empty() {
+            export.left_out.insert(name.clone(), collected.list_left_out(&filter));
             export.complete_folders.push(format!("{DATACENTERS}/{name}/"));
             if *name == federation.primary {
                 export.complete_folders.extend([POLICIES, ROLES].map(|folder| format!("{folder}/")));

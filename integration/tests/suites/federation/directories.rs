@@ -139,5 +139,45 @@ fn a_restricted_datacenter_is_written_only_at_its_own_address() {
     let directory = TestDirectory::with("platform", &files);
     wait("fra has the restriction", || fra.shows("shop", "Trust", "restricted"));
     directory.run(&fra, "apply", 1, &["fra + key shared", "at its own address with -datacenter=shop"]);
+    let query = r#"{"Name": "q", "Token": "<secret:OF_FRA>", "Service": {"Service": "a"}}"#;
+    directory.write("datacenters/fra/queries/q.json", query);
     directory.run(&shop, "apply -datacenter=shop", 0, &["shop + key till", "Applied 2 changes"]);
+    directory.remove("datacenters/shop");
+    directory.run(&fra, "apply -datacenter=shop", 1, &["at its own address"]);
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn http_checks_and_grants_are_compared_and_checked_across_datacenters() {
+    const FILE: &str = "datacenters/ams/external/api.json";
+    let lab = Lab::invite([Member::new("fra", 1, 0), Member::new("ams", 1, 0)]);
+    let token = lab.management_token(0);
+    let [fra, ams] = lab.servers().map(|server| server.with_secret(&token));
+    let definition =
+        json!({"HTTP": "http://u:hunter2@192.0.2.1/old", "Header": {"Cookie": ["hunter2"]}, "Interval": "1m"});
+    let registration = json!({
+        "Node": "saas", "Address": "192.0.2.1", "Service": {"Service": "api", "Port": 80},
+        "Check": {"CheckID": "up", "ServiceID": "api", "Definition": definition},
+    });
+    let directory = TestDirectory::with("platform", &[(FILE, &registration.to_string())]);
+    wait("the token is replicated", || directory.try_run(&fra, "apply", 0, &["Applied 2 changes"]).map(drop));
+    directory.assert_settled(&[&fra, &ams]);
+    directory.edit(FILE, "/old", "/new");
+    directory.run(&fra, "apply", 0, &["~ external api on saas (Checks)"]);
+
+    let copy = TestDirectory::empty();
+    copy.run(&fra, "export", 0, &["Exported 2 objects"]);
+    copy.assert_settled(&[&fra, &ams]);
+    copy.edit("datacenters/ams/external/api-on-saas.json", "80", "81");
+    copy.run(&fra, "apply", 1, &["would lose its", "an agent of that datacenter"]);
+    copy.run(&ams, "apply", 0, &["Applied 1 change"]);
+    contains(&ams.get("/v1/health/node/saas").unwrap().text(), &["u:hunter2@192.0.2.1/new"]).unwrap();
+    directory.remove("datacenters");
+    directory.run(&fra, "apply -prune", 0, &["- external api on saas", "- node saas"]);
+
+    let rules = r#"operator = "write" key_prefix "" { policy = "write" } key_prefix "a/no/" { policy = "deny" }"#;
+    let narrow = fra.using(&fra.create_token("narrow", rules).unwrap());
+    directory.write("datacenters/fra/keys/a/b", "1");
+    directory.write("datacenters/fra/replication/a.hcl", r#"Prefix = "a/", Allow = ["ams"]"#);
+    directory.run(&narrow, "apply", 1, &["key:read", "Nothing was written"]);
 }

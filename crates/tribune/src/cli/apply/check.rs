@@ -6,15 +6,16 @@
 use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
+use futures::future::try_join_all;
 use tribune_client::Error;
 
 use super::ownership::prefix_of;
 use super::plan::{PlannedAction, PlannedChange, SitePlan};
 use super::survey::require_permissions;
 use crate::cli::datacenter_names::datacenter_names_in;
-use crate::cli::directory::kind::{self, auth_method, binding_rule, config_entry, key};
+use crate::cli::directory::kind::{self, auth_method, binding_rule, config_entry, key, replication};
 use crate::cli::directory::load::DatacenterNames;
-use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle};
+use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectObstacle, of_kind};
 use crate::cli::directory::site::{ApiSite, find_unknown_datacenter};
 use crate::cli::directory::suggestion;
 
@@ -183,6 +184,8 @@ pub(super) async fn check_permissions(site: &ApiSite, plan: &SitePlan) -> Result
         checks.insert(plan.survey.record.permission("write-prefix"));
     }
     require_permissions(site, checks).await?;
+    let grants = of_kind(&plan.changes, ObjectKind::Grant).filter(|(_, change)| change.action != PlannedAction::Delete);
+    try_join_all(grants.map(|(_, change)| replication::probe_grant(site, &change.content))).await?;
 
     let large = plan.changes.iter().filter(|(id, change)| id.kind == ObjectKind::Key && !change.is_batched(id));
     let Some((id, largest)) = large.max_by_key(|(_, change)| change.content.value.len()) else { return Ok(()) };

@@ -1,6 +1,6 @@
 //! Carries out the plans, phase by phase, and keeps the outcome of every change.
 //!
-//! A failure stops its own datacenter only. No write is repeated: the next run reads what has become of it.
+//! A failure stops its own datacenter only. No failed write is repeated: the next run reads what has become of it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -142,8 +142,12 @@ impl SitePlan {
             // The server keeps the secret of an auth method by itself.
             && id.kind != ObjectKind::AuthMethod
         {
+            let reader = match id.kind {
+                ObjectKind::Query => "a global token with acl:write",
+                _ => "an agent of that datacenter",
+            };
             self.problems.push(format!(
-                "{place} would lose its {field}, which only a global token with acl:write can read; use one, or \
+                "{place} would lose its {field}, which only {reader} can read; use one, or \
                  replace <hidden> with <secret:NAME>"
             ));
         }

@@ -164,12 +164,12 @@ pub(in crate::cli) async fn delete_object(site: &ApiSite, id: &ObjectId, stored:
     let client = &site.client;
     let datacenter = site.datacenter();
     match id.kind {
-        Policy => site.send(client.delete_acl_object::<PolicyEntry>(&stored.api_id, datacenter)).await,
-        Role => site.send(client.delete_acl_object::<RoleEntry>(&stored.api_id, datacenter)).await,
-        AuthMethod => site.send(client.delete_acl_object::<AuthMethodEntry>(&id.name, datacenter)).await,
-        BindingRule => site.send(client.delete_acl_object::<BindingRuleEntry>(&stored.api_id, datacenter)).await,
+        Policy => site.send(|| client.delete_acl_object::<PolicyEntry>(&stored.api_id, datacenter)).await,
+        Role => site.send(|| client.delete_acl_object::<RoleEntry>(&stored.api_id, datacenter)).await,
+        AuthMethod => site.send(|| client.delete_acl_object::<AuthMethodEntry>(&id.name, datacenter)).await,
+        BindingRule => site.send(|| client.delete_acl_object::<BindingRuleEntry>(&stored.api_id, datacenter)).await,
         Config => config_entry::delete(site, stored).await,
-        Query => site.send(client.delete_prepared_query(&stored.api_id, datacenter)).await,
+        Query => site.send(|| client.delete_prepared_query(&stored.api_id, datacenter)).await,
         Node | External => external::delete(site, id.kind, stored).await,
         Grant | Copy => replication::delete(site, id.kind, &stored.content).await,
         Key => site.transact(&[key::deletion(&id.name, stored)]).await,
@@ -186,8 +186,8 @@ async fn write_acl_object<T: AclEntry>(
     content.fields["ID"] = stored.map_or("", |stored| &stored.api_id).into();
     let entry: T = to_entry(&content)?;
     match stored {
-        Some(_) => site.send(site.client.update_acl_object(&entry, site.datacenter())).await.map(drop),
-        None => site.send(site.client.create_acl_object(&entry, site.datacenter())).await.map(drop),
+        Some(_) => site.send(|| site.client.update_acl_object(&entry, site.datacenter())).await.map(drop),
+        None => site.send(|| site.client.create_acl_object(&entry, site.datacenter())).await.map(drop),
     }
 }
 

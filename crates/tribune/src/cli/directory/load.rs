@@ -9,8 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 
 use super::files::{self, DATACENTERS, DIRECTORY_BYTES_MAX, IDENTITY_FILE, KEYS, POLICIES, ROLES};
 use super::kind::{self, DecodedObject, external, key, policy};
-use super::object::{ObjectId, ObjectKind, WantedObject, WantedObjects};
-use super::secret::supply_secrets;
+use super::object::{ObjectContent, ObjectId, ObjectKind, WantedObject, WantedObjects};
 use super::site::find_unknown_datacenter;
 use super::suggestion;
 
@@ -18,20 +17,29 @@ use super::suggestion;
 const ALL_DATACENTERS: &str = "_all";
 
 /// The decoded files of a directory.
+#[derive(Default)]
 pub(in crate::cli) struct LoadedDirectory {
     pub(in crate::cli) id: String,
-    files: Vec<LoadedFile>,
+    pub(in crate::cli) files: Vec<LoadedFile>,
     /// The hidden files and leftovers that were not read.
     pub(in crate::cli) skipped: Vec<String>,
     pub(in crate::cli) problems: Vec<String>,
 }
 
-struct LoadedFile {
-    path: String,
+pub(in crate::cli) struct LoadedFile {
+    pub(in crate::cli) path: String,
     objects: Vec<DecodedObject>,
 }
 
+/// An object of a file in one datacenter.
+pub(in crate::cli) struct PlacedObject<'a> {
+    pub(in crate::cli) datacenter: String,
+    pub(in crate::cli) id: &'a ObjectId,
+    pub(in crate::cli) content: ObjectContent,
+}
+
 /// The names to which the folders of a directory refer.
+#[derive(Default)]
 pub(in crate::cli) struct DatacenterNames {
     pub(in crate::cli) known: Vec<String>,
     /// Those that `_all` stands for.
@@ -40,8 +48,8 @@ pub(in crate::cli) struct DatacenterNames {
 }
 
 impl LoadedDirectory {
-    /// Reads and decodes all files, without a request.
-    pub(in crate::cli) fn load(root: &Path, secrets_dir: Option<&Path>) -> anyhow::Result<Self> {
+    /// Reads and decodes all files, without a request. Their secrets are still placeholders.
+    pub(in crate::cli) fn load(root: &Path) -> anyhow::Result<Self> {
         std::fs::read_dir(root).with_context(|| format!("Error: cannot read the directory {}", root.display()))?;
         let Some(id) = files::read_identity(root)? else {
             let file = root.join(IDENTITY_FILE);
@@ -54,42 +62,54 @@ impl LoadedDirectory {
             );
         };
         let listing = files::list_files(root).context("Error")?;
-        let mut loaded = Self { id, files: Vec::new(), skipped: listing.skipped, problems: listing.problems };
-        for path in &listing.files {
-            let decoded = decode_file(root, path, &listing.files).and_then(|mut objects| {
-                for object in &mut objects {
-                    supply_secrets(object.id.kind, &mut object.content, secrets_dir)?;
-                }
-                Ok(objects)
-            });
-            match decoded {
+        let mut loaded = Self { id, skipped: listing.skipped, ..Self::decode(root, &listing.files) };
+        loaded.problems.extend(listing.problems);
+        Ok(loaded)
+    }
+
+    /// Decodes these files, which are sorted, of a directory that need not have an ID.
+    pub(in crate::cli) fn decode(root: &Path, paths: &[String]) -> Self {
+        let mut loaded = Self::default();
+        for path in paths {
+            match decode_file(root, path, paths) {
                 Ok(objects) => loaded.files.push(LoadedFile { path: path.clone(), objects }),
                 Err(error) => loaded.problems.push(format!("{path}: {error:#}")),
             }
         }
-        Ok(loaded)
+        loaded
     }
 
     /// Returns the objects of each datacenter that has any. Adds unknown names and duplicates to the problems.
     pub(in crate::cli) fn assign(&mut self, names: &DatacenterNames) -> BTreeMap<String, WantedObjects> {
         let mut wanted: BTreeMap<String, WantedObjects> = BTreeMap::new();
-        for LoadedFile { path, objects } in &self.files {
-            let homes = names.of_file(path).unwrap_or_else(|problem| {
+        for file in &self.files {
+            let placed = file.place(names).unwrap_or_else(|problem| {
                 self.problems.push(problem);
                 Vec::new()
             });
-            for (home, object) in homes.iter().flat_map(|home| objects.iter().map(move |object| (home, object))) {
-                let added = kind::place(object, home, &names.known).and_then(|placed| {
-                    let Some((datacenter, content)) = placed else { return Ok(()) };
-                    let new = WantedObject { file: path.clone(), content };
-                    add_object(wanted.entry(datacenter).or_default(), &object.id, new)
-                });
-                if let Err(error) = added {
-                    self.problems.push(format!("{path}: {error:#}"));
+            for PlacedObject { datacenter, id, content } in placed {
+                let new = WantedObject { file: file.path.clone(), content };
+                if let Err(error) = add_object(wanted.entry(datacenter).or_default(), id, new) {
+                    self.problems.push(format!("{}: {error:#}", file.path));
                 }
             }
         }
         wanted
+    }
+}
+
+impl LoadedFile {
+    /// Returns each object once for every datacenter in which it has an effect.
+    pub(in crate::cli) fn place(&self, names: &DatacenterNames) -> Result<Vec<PlacedObject<'_>>, String> {
+        let mut placed = Vec::new();
+        for home in names.of_file(&self.path)? {
+            for object in &self.objects {
+                let place =
+                    kind::place(object, &home, &names.known).map_err(|error| format!("{}: {error:#}", self.path))?;
+                placed.extend(place.map(|(datacenter, content)| PlacedObject { datacenter, id: &object.id, content }));
+            }
+        }
+        Ok(placed)
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
-use tribune_core::SecretUrl;
+use tribune_core::{MASK, SecretUrl};
 
 use super::object::{ObjectContent, ObjectKind};
 
@@ -85,16 +85,28 @@ pub(in crate::cli) fn merge_secrets(
         let old = stored.zip(stored_fields.get(&label)).map(|(stored, pointer)| stored.text(pointer));
         match (wanted.text(&pointer), old) {
             (KEPT_SECRET, None) => merged.missing.push(label),
-            (KEPT_SECRET, Some(KEPT_SECRET)) => merged.unreadable.push(label),
+            (KEPT_SECRET, Some(old)) if is_concealed(&pointer, old) => {
+                set_text(&mut merged.compared, &pointer, old);
+                merged.unreadable.push(label);
+            }
             (KEPT_SECRET, Some(old)) => {
                 set_text(&mut merged.written, &pointer, old);
                 set_text(&mut merged.compared, &pointer, old);
             }
-            (_, Some(KEPT_SECRET)) => set_text(&mut merged.compared, &pointer, KEPT_SECRET),
+            (_, Some(old @ (KEPT_SECRET | MASK))) => set_text(&mut merged.compared, &pointer, old),
+            // The rest of a masked URL can be compared.
+            (url, Some(old)) if is_concealed(&pointer, old) => {
+                set_text(&mut merged.compared, &pointer, &SecretUrl::from(url).to_string());
+            }
             _ => {}
         }
     }
     merged
+}
+
+/// Returns whether a server has sent this text in place of the secret at `pointer`.
+fn is_concealed(pointer: &str, text: &str) -> bool {
+    matches!(text, KEPT_SECRET | MASK) || (pointer.ends_with("/HTTP") && text.contains(MASK))
 }
 
 /// Returns the JSON pointer of each secret, by a label that does not depend on the order of lists.
@@ -121,7 +133,9 @@ fn secret_fields(kind: ObjectKind, content: &ObjectContent) -> BTreeMap<String, 
 fn secret_paths(definition: &Value) -> Vec<String> {
     let mut paths = vec!["Body".to_owned()];
     let url = definition["HTTP"].as_str().unwrap_or_default();
-    if url.contains(KEPT_SECRET) || url.contains(REFERENCE_START) || SecretUrl::from(url).to_string() != url {
+    if [KEPT_SECRET, REFERENCE_START, MASK].iter().any(|mark| url.contains(mark))
+        || SecretUrl::from(url).to_string() != url
+    {
         paths.push("HTTP".to_owned());
     }
     let count = |list: &Value| list.as_array().map_or(0, Vec::len);

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use futures::future::try_join_all;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
+use tracing::debug;
 use tribune_client::acl::AccessCheck;
+use tribune_client::retry::RetryPolicy;
 use tribune_client::txn::TxnOperation;
 use tribune_client::{ApiQuery, ApiQueryResponse, Client, Error, federation, operator};
 use tribune_core::federation::DatacenterTrust;
@@ -23,6 +26,10 @@ const FEDERATION_REQUESTS_MAX: usize = 128;
 
 /// The number of permissions that the API checks in one request.
 const CHECKS_PER_REQUEST: usize = 64;
+
+/// The time for which a request is repeated while a rate limit refuses it, and the longest pause in between.
+const THROTTLED_PATIENCE: Duration = Duration::from_mins(2);
+const THROTTLED_PAUSE: Duration = Duration::from_secs(2);
 
 /// The status with which the API says that ACLs are disabled.
 pub(in crate::cli) const ACLS_DISABLED: u16 = 401;
@@ -57,10 +64,12 @@ impl FederationSites {
     /// Reads the list of datacenters, and the name of the primary.
     pub(in crate::cli) async fn discover(client: &Client) -> anyhow::Result<Self> {
         let failed = |error| request_failed("Error listing the datacenters", &error);
-        let mut listed = client.query(&federation::status()).await.map_err(failed)?.value.datacenters;
+        let status = federation::status();
+        let replication = operator::acl_replication();
+        let mut listed = outlast_throttling(|| client.query(&status)).await.map_err(failed)?.value.datacenters;
         listed.retain(|datacenter| !datacenter.removed);
         listed.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut primary = match client.query(&operator::acl_replication()).await {
+        let mut primary = match outlast_throttling(|| client.query(&replication)).await {
             Ok(response) => response.value.source_datacenter,
             Err(Error::Refused { status: ACLS_DISABLED, .. }) => String::new(),
             Err(error) => return Err(failed(error)),
@@ -115,10 +124,13 @@ impl ApiSite {
     }
 
     /// Sends a request when it is its turn.
-    pub(in crate::cli) async fn send<T>(&self, request: impl Future<Output = T>) -> T {
+    pub(in crate::cli) async fn send<T, F>(&self, request: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         let _own = self.own_permits.acquire().await;
         let _shared = self.shared_permits.acquire().await;
-        request.await
+        outlast_throttling(request).await
     }
 
     /// Reads from a state that a quorum has confirmed, because writes are planned by the result.
@@ -126,12 +138,13 @@ impl ApiSite {
         &self,
         query: ApiQuery<T>,
     ) -> Result<ApiQueryResponse<T>, Error> {
-        self.send(self.client.query(&query.datacenter(&self.name).consistent())).await
+        let query = query.datacenter(&self.name).consistent();
+        self.send(|| self.client.query(&query)).await
     }
 
     /// Commits a transaction. One that is rolled back is refused with status 409.
     pub(in crate::cli) async fn transact(&self, operations: &[TxnOperation]) -> Result<(), Error> {
-        match self.send(self.client.transact_in(operations, self.datacenter())).await?.into_iter().next() {
+        match self.send(|| self.client.transact_in(operations, self.datacenter())).await?.into_iter().next() {
             None => Ok(()),
             Some(failure) => Err(Error::Refused { status: 409, message: failure.what }),
         }
@@ -150,7 +163,7 @@ impl ApiSite {
     }
 
     async fn denied_among(&self, checks: &[AccessCheck]) -> Result<Vec<AccessCheck>, Error> {
-        match self.send(self.client.authorize(checks, self.datacenter())).await {
+        match self.send(|| self.client.authorize(checks, self.datacenter())).await {
             Ok(verdicts) => {
                 let denied = checks.iter().zip(verdicts).filter(|(_, is_allowed)| !is_allowed);
                 Ok(denied.map(|(check, _)| check.clone()).collect())
@@ -171,6 +184,28 @@ impl ApiSite {
     /// Explains why nothing is sent to a restricted datacenter.
     pub(in crate::cli) fn explain_restriction(&self) -> String {
         format!("it is restricted, so run the command at its own address with -datacenter={}", self.name)
+    }
+}
+
+/// Repeats a request while a rate limit refuses it. That is also safe for a write, which has not been applied then.
+async fn outlast_throttling<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let policy = RetryPolicy { delay_max: THROTTLED_PAUSE, ..RetryPolicy::default() };
+    let started = Instant::now();
+    let mut attempt = 0;
+    loop {
+        match request().await {
+            Err(error)
+                if matches!(error.error_response(), Some((429, _))) && started.elapsed() < THROTTLED_PATIENCE =>
+            {
+                debug!(%error, attempt, "waiting for a rate limit");
+            }
+            outcome => return outcome,
+        }
+        attempt += 1;
+        tokio::time::sleep(policy.backoff_delay(attempt, rand::random())).await;
     }
 }
 

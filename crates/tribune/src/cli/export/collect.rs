@@ -1,8 +1,10 @@
 //! Reads the objects of one datacenter that belong in a directory, and says which others it has.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use futures::future::try_join3;
+use regex::bytes::RegexSet;
 use tribune_client::acl::AccessCheck;
 use tribune_client::{Error, catalog, config_entry, kv, prepared_query};
 
@@ -23,7 +25,7 @@ const VAULT_PREFIX: &str = "vault/";
 const VAULT_KEYRING: &str = "core/keyring";
 
 /// The words in a key's name that mark a secret, in lowercase and without separators.
-const SECRET_WORDS: [&str; 11] = [
+const SECRET_WORDS: [&str; 12] = [
     "accesskey",
     "apikey",
     "credential",
@@ -33,12 +35,23 @@ const SECRET_WORDS: [&str; 11] = [
     "password",
     "privatekey",
     "secret",
+    "secretid",
     "secretkey",
     "token",
 ];
 
 /// The folders whose keys are all secrets.
 const SECRET_FOLDERS: [&str; 5] = ["credentials", "passwords", "secret", "secrets", "tokens"];
+
+/// What marks a secret in a value: a private key, a URL with a password, a JWT, or a setting such as `password = x`.
+static SECRET_VALUES: LazyLock<Result<RegexSet, regex::Error>> = LazyLock::new(|| {
+    RegexSet::new([
+        "PRIVATE KEY-----",
+        r"(?-u)://[^/\s:@]*:[^/\s@$]+@",
+        r"(?-u)eyJ[\w-]+\.eyJ[\w-]+\.",
+        r#"(?i-u)(passw(or)?d|passphrase|secret|token|(api|access|secret)[_-]?key)["']?[ \t]*[:=][ \t]*["']?[\w+/!@#%]"#,
+    ])
+});
 
 const LOOKS_SECRET: &str = "it looks like a secret (-secret-keys includes it)";
 
@@ -56,6 +69,20 @@ pub(super) struct CollectedSite {
     left_out: BTreeMap<String, Vec<ObjectId>>,
     /// The kinds of which the token may not see all, as plural nouns.
     pub(super) hidden: BTreeSet<&'static str>,
+}
+
+/// The objects of a datacenter that an export lacks on purpose.
+pub(super) struct LeftOutObjects {
+    ids: BTreeSet<ObjectId>,
+    /// Those of the excluded keys.
+    prefixes: Vec<String>,
+}
+
+impl LeftOutObjects {
+    pub(super) fn contains(&self, id: &ObjectId) -> bool {
+        let is_excluded = id.kind == ObjectKind::Key && self.prefixes.iter().any(|prefix| id.name.starts_with(prefix));
+        is_excluded || self.ids.contains(id)
+    }
 }
 
 pub(super) async fn collect(site: &ApiSite, is_primary: bool, filter: &KeyFilter<'_>) -> Result<CollectedSite, Error> {
@@ -138,8 +165,8 @@ impl CollectedSite {
         self.left_out.entry(reason.to_owned()).or_default().push(id);
     }
 
-    pub(super) fn left_out_keys(&self) -> impl Iterator<Item = &str> {
-        self.left_out.values().flatten().filter(|id| id.kind == ObjectKind::Key).map(|id| id.name.as_str())
+    pub(super) fn list_left_out(&self, filter: &KeyFilter<'_>) -> LeftOutObjects {
+        LeftOutObjects { ids: self.left_out.values().flatten().cloned().collect(), prefixes: filter.excluded.to_vec() }
     }
 
     /// Returns a sentence for each reason for which objects were left out.
@@ -165,10 +192,9 @@ fn looks_secret(name: &str, object: &SiteObject) -> bool {
     let name = name.to_lowercase();
     let (folders, file) = name.rsplit_once('/').unwrap_or(("", &name));
     let word = file.replace(['-', '_', '.'], "");
-    let value = String::from_utf8_lossy(&object.content.value);
     SECRET_WORDS.iter().any(|secret| word.ends_with(secret))
         || folders.split('/').any(|folder| SECRET_FOLDERS.contains(&folder))
-        || value.contains("PRIVATE KEY-----")
+        || SECRET_VALUES.as_ref().is_ok_and(|patterns| patterns.is_match(&object.content.value))
         || tribune_core::contains_invitation(&object.content.value)
 }
 
@@ -191,6 +217,13 @@ mod tests {
             assert!(!check(name, "x"), "{name}");
         }
         assert!(check("tls/web", "-----BEGIN EC PRIVATE KEY-----"));
+        for value in ["postgres://u:pw@db/x", r#"{"password": "pw"}"#, "A=1\nDB_PASSWORD=pw", "eyJhbGci.eyJzdWIi.c2ln"]
+        {
+            assert!(check("app/config", value), "{value}");
+        }
+        for value in ["http://db:80/a@b", "password: ${DB_PASSWORD}", r#"{"token": ""}"#, "token_ttl = 5"] {
+            assert!(!check("app/config", value), "{value}");
+        }
     }
 
     #[test]

@@ -33,8 +33,10 @@ struct ExportLayout {
     taken: BTreeSet<String>,
 }
 
-pub(super) fn lay_out(sites: &BTreeMap<String, SiteObjects>) -> ExportedFiles {
-    let mut layout = ExportLayout::default();
+/// Returns the files of these objects. No document gets the path of one of the `kept` files.
+pub(super) fn lay_out(sites: &BTreeMap<String, SiteObjects>, kept: &BTreeSet<String>) -> ExportedFiles {
+    let taken = kept.iter().map(|path| path.to_lowercase()).collect();
+    let mut layout = ExportLayout { taken, ..ExportLayout::default() };
     for (name, objects) in sites {
         let folder = format!("{DATACENTERS}/{}", stem_of(name));
         for (id, object) in objects {

@@ -10,6 +10,7 @@ use tribune_os::{PRIVATE_MODE, replace_file_unsynced};
 use super::layout::ExportedFiles;
 use crate::cli::directory::counted;
 use crate::cli::directory::files::{self, DATACENTERS, IDENTITY_FILE, KEYS};
+use crate::cli::directory::load::LoadedDirectory;
 
 /// Keys are as confidential as the token that has read them.
 const FOLDER_MODE: u32 = 0o700;
@@ -53,6 +54,11 @@ impl ExportTarget {
         target.has_identity = files::read_identity(root)?.is_some();
         target.existing = listing.files;
         Ok(target)
+    }
+
+    /// Decodes the existing files.
+    pub(super) fn decode(&self) -> LoadedDirectory {
+        LoadedDirectory::decode(&self.root, &self.existing)
     }
 
     /// Compares the files. One that the export lacks is to be deleted only if it `is_obsolete`.

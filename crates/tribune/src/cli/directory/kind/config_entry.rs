@@ -51,13 +51,13 @@ async fn list_entries(site: &ApiSite, kind: &str, selection: &ObjectSelection) -
 
 pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&SiteObject>) -> Result<(), Error> {
     let index = stored.map_or(0, |stored| stored.modify_index);
-    require_applied(site.send(site.client.put_config_entry(&content.fields, Some(index), site.datacenter())).await?)
+    require_applied(site.send(|| site.client.put_config_entry(&content.fields, Some(index), site.datacenter())).await?)
 }
 
 pub(super) async fn delete(site: &ApiSite, stored: &SiteObject) -> Result<(), Error> {
     let kind = stored.content.text("/Kind");
     let name = stored.content.text("/Name");
-    let deletion = site.client.delete_config_entry(kind, name, Some(stored.modify_index), site.datacenter());
+    let deletion = || site.client.delete_config_entry(kind, name, Some(stored.modify_index), site.datacenter());
     require_applied(site.send(deletion).await?)
 }
 

@@ -20,7 +20,7 @@ use super::{DecodedObject, explain_decoding, take_field};
 use crate::cli::directory::object::{
     ObjectContent, ObjectId, ObjectKind, ObjectObstacle, ObjectSelection, SiteObject, SiteObjects,
 };
-use crate::cli::directory::site::ApiSite;
+use crate::cli::directory::site::{ApiSite, SiteReach};
 
 const NAME_SEPARATOR: &str = " on ";
 
@@ -204,6 +204,12 @@ async fn read_node(site: &ApiSite, name: &str) -> Result<SiteObjects, Error> {
         return Ok(stored);
     };
 
+    let mut checks = checks.value;
+    if site.reach != SiteReach::Local && obstacle_of(&node).is_none() {
+        try_join_all(checks.iter_mut().filter(|check| lacks_target(check)).map(|check| read_target(site, check)))
+            .await?;
+    }
+
     let registration = RegistrationBody {
         id: node.id.clone(),
         node: node.node.clone(),
@@ -213,7 +219,7 @@ async fn read_node(site: &ApiSite, name: &str) -> Result<SiteObjects, Error> {
         locality: node.locality.clone(),
         ..RegistrationBody::default()
     };
-    let mut object = with_checks(&node, "", &checks.value, |checks| node_content(&registration, checks));
+    let mut object = with_checks(&node, "", &checks, |checks| node_content(&registration, checks));
     object.create_index = node.create_index;
     object.modify_index = node.modify_index;
     stored.insert(ObjectId::new(ObjectKind::Node, &node.node), object);
@@ -221,7 +227,7 @@ async fn read_node(site: &ApiSite, name: &str) -> Result<SiteObjects, Error> {
     for (key, mut service) in services {
         service.connect_native = raw["Services"][&key]["Connect"]["Native"] == true;
         let content = |checks: &[HealthCheck]| instance_content(&node.node, &service, checks);
-        let mut object = with_checks(&node, &service.id, &checks.value, content);
+        let mut object = with_checks(&node, &service.id, &checks, content);
         object.create_index = service.create_index;
         object.modify_index = service.modify_index;
         stored.insert(instance_id(&service.id, &node.node), object);
@@ -233,6 +239,14 @@ async fn read_node(site: &ApiSite, name: &str) -> Result<SiteObjects, Error> {
         stored.insert(instance_id("(hidden)", &node.node), hidden);
     }
     Ok(stored)
+}
+
+/// Fills in the request of a check, which the lists of another datacenter omit. Its credentials stay masked.
+async fn read_target(site: &ApiSite, check: &mut HealthCheck) -> Result<(), Error> {
+    if let Some(read) = site.send(|| site.client.read_check(&check.node, &check.check_id, site.datacenter())).await? {
+        check.definition = read.definition;
+    }
+    Ok(())
 }
 
 /// Builds the node or, with a `service_id`, an instance from its checks. Maintenance is not one of those.

@@ -71,7 +71,7 @@ async fn read_batch(site: &ApiSite, keys: &[&str]) -> Result<Vec<KvPair>, Error>
     let mut pairs = Vec::new();
     let mut parts = vec![keys];
     while let Some(part) = parts.pop() {
-        match site.send(site.client.read_keys(part, site.datacenter())).await {
+        match site.send(|| site.client.read_keys(part, site.datacenter())).await {
             Ok(read) => pairs.extend(read),
             Err(Error::Refused { status: 409 | 413, .. }) if part.len() > 1 => {
                 parts.extend(part.chunks(part.len().div_ceil(2)));
@@ -98,8 +98,8 @@ pub(in crate::cli) async fn probe_size(site: &ApiSite, key: &str, content: &Obje
 }
 
 async fn put_at(site: &ApiSite, key: &str, content: &ObjectContent, index: u64) -> Result<bool, Error> {
-    let put = KvPutRequest::new(key, content.value.to_vec()).flags(flags_of(content));
-    site.send(site.client.put(&put.cas(index).datacenter(&site.name))).await
+    let put = KvPutRequest::new(key, content.value.to_vec()).flags(flags_of(content)).cas(index).datacenter(&site.name);
+    site.send(|| site.client.put(&put)).await
 }
 
 /// Returns the operation that writes a key unless it has changed since it was read.

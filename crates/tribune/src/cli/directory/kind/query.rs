@@ -51,7 +51,7 @@ fn canonical(query: &PreparedQueryJson) -> ObjectContent {
 pub(super) async fn write(site: &ApiSite, content: &ObjectContent, stored: Option<&SiteObject>) -> Result<(), Error> {
     let id = stored.map(|stored| stored.api_id.clone()).unwrap_or_default();
     let query = PreparedQueryJson { id, ..to_entry(content)? };
-    site.send(site.client.put_prepared_query(&query, site.datacenter())).await
+    site.send(|| site.client.put_prepared_query(&query, site.datacenter())).await
 }
 
 pub(super) fn references(content: &ObjectContent) -> Vec<ObjectId> {

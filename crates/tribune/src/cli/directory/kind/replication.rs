@@ -112,19 +112,32 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
 pub(super) async fn write(site: &ApiSite, kind: ObjectKind, content: &ObjectContent) -> Result<(), Error> {
     let prefix = content.text("/Prefix");
     if kind == ObjectKind::Grant {
-        return site.send(site.client.allow_kv_copy(prefix, content.text("/To"), site.datacenter())).await;
+        return site.send(|| site.client.allow_kv_copy(prefix, content.text("/To"), site.datacenter())).await;
     }
-    let options =
-        KvCopyOptions { prefix, from: content.text("/From"), may_replace: false, bytes_max: Some(bytes_max(content)) };
-    site.send(site.client.add_kv_copy(options, site.datacenter())).await
+    let options = || KvCopyOptions {
+        prefix,
+        from: content.text("/From"),
+        may_replace: false,
+        bytes_max: Some(bytes_max(content)),
+    };
+    site.send(|| site.client.add_kv_copy(options(), site.datacenter())).await
+}
+
+/// Fails unless the token may read the whole prefix of a grant, which no other request tells. The server checks that
+/// before it refuses a grant to its own datacenter, so nothing is written.
+pub(in crate::cli) async fn probe_grant(site: &ApiSite, content: &ObjectContent) -> Result<(), Error> {
+    match site.send(|| site.client.allow_kv_copy(content.text("/Prefix"), &site.name, site.datacenter())).await {
+        Err(Error::Refused { status: 400, .. }) => Ok(()),
+        other => other,
+    }
 }
 
 pub(super) async fn delete(site: &ApiSite, kind: ObjectKind, content: &ObjectContent) -> Result<(), Error> {
     let prefix = content.text("/Prefix");
     if kind == ObjectKind::Grant {
-        return site.send(site.client.revoke_kv_copy(prefix, content.text("/To"), site.datacenter())).await;
+        return site.send(|| site.client.revoke_kv_copy(prefix, content.text("/To"), site.datacenter())).await;
     }
-    site.send(site.client.remove_kv_copy(prefix, site.datacenter())).await
+    site.send(|| site.client.remove_kv_copy(prefix, site.datacenter())).await
 }
 
 pub(super) fn write_permissions(kind: ObjectKind, content: &ObjectContent, deletes: bool) -> Vec<AccessCheck> {
