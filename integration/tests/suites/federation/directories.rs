@@ -168,6 +168,7 @@ fn http_checks_and_grants_are_compared_and_checked_across_datacenters() {
     let copy = TestDirectory::empty();
     copy.run(&fra, "export", 0, &["Exported 2 objects"]);
     copy.assert_settled(&[&fra, &ams]);
+    copy.run(&fra, "apply -rewrite-secrets", 0, &["No changes"]);
     copy.edit("datacenters/ams/external/api-on-saas.json", "80", "81");
     copy.run(&fra, "apply", 1, &["would lose its", "an agent of that datacenter"]);
     copy.run(&ams, "apply", 0, &["Applied 1 change"]);

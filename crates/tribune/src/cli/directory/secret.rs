@@ -85,11 +85,10 @@ pub(in crate::cli) fn merge_secrets(
         let old = stored.zip(stored_fields.get(&label)).map(|(stored, pointer)| stored.text(pointer));
         match (wanted.text(&pointer), old) {
             (KEPT_SECRET, None) => merged.missing.push(label),
-            (KEPT_SECRET, Some(old)) if is_concealed(&pointer, old) => {
-                set_text(&mut merged.compared, &pointer, old);
-                merged.unreadable.push(label);
-            }
             (KEPT_SECRET, Some(old)) => {
+                if is_concealed(&pointer, old) {
+                    merged.unreadable.push(label);
+                }
                 set_text(&mut merged.written, &pointer, old);
                 set_text(&mut merged.compared, &pointer, old);
             }
