@@ -24,6 +24,9 @@ pub(super) struct JobSchedule {
     pub(super) period: SignedDuration,
     /// The earliest time of the next run.
     pub(super) next: Timestamp,
+    /// How far `next` was moved forward for [`START_JITTER`]. Starts in a loop would otherwise move it in every period.
+    #[serde(default)]
+    lead: SignedDuration,
 }
 
 /// One start of the command.
@@ -50,17 +53,27 @@ impl JobStart {
         let period = SignedDuration::try_from(self.period).unwrap_or(SignedDuration::MAX);
         let early = period / EARLY_DIVISOR;
         let soonest = later_by(self.at, period - early);
-        let Some(last) = last else {
-            return StartDecision::Run(JobSchedule { started: self.at, period, next: soonest });
-        };
+        let run = |next, lead| StartDecision::Run(JobSchedule { started: self.at, period, next, lead });
+        let Some(last) = last else { return run(soonest, SignedDuration::ZERO) };
 
-        let due = if last.period == period { last.next } else { later_by(last.started, period - early) };
+        let (due, lead) = if last.period == period {
+            (last.next, last.lead)
+        } else {
+            (later_by(last.started, period - early), SignedDuration::ZERO)
+        };
         // A late run can have used up the tolerance that daylight saving time needs.
         if later_by(self.at, self.clock_change.clamp(SignedDuration::ZERO, early)) < due {
             return StartDecision::Skip { until: due };
         }
-        let latest = later_by(self.at, period - START_JITTER.min(early / 2));
-        StartDecision::Run(JobSchedule { started: self.at, period, next: later_by(due, period).clamp(soonest, latest) })
+        let jitter = START_JITTER.min(early / 2);
+        let latest = later_by(self.at, period - jitter);
+        // The clocks have moved, so the following starts come earlier too.
+        if self.at < due {
+            return run(latest, SignedDuration::ZERO);
+        }
+        let planned = later_by(due, period.saturating_add(lead)).max(soonest);
+        let lead = latest.duration_until(planned).clamp(SignedDuration::ZERO, jitter);
+        run(later_by(planned, -lead), lead)
     }
 }
 
@@ -127,6 +140,13 @@ mod tests {
             assert_eq!(runs.len(), 61);
             assert!(runs[1..].windows(2).all(|pair| pair[1] - pair[0] == DAY), "{runs:?}");
         }
+    }
+
+    #[test]
+    fn starts_in_a_loop_run_once_per_period() {
+        let runs = runs((0..100 * 60).map(|second| start(second, 60)));
+        assert_eq!(runs.len(), 101);
+        assert!(runs[2..].windows(2).all(|pair| pair[1] - pair[0] == 60), "{runs:?}");
     }
 
     #[test]
