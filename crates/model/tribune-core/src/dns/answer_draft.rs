@@ -32,9 +32,10 @@ pub struct AnswerDraft {
     /// Records that go into the additional section while there is room.
     pub additional: Vec<DnsRecord>,
     /// Alternative record sets. Each client gets as much of one set as fits. There are several if there is a choice of
-    /// aliases, because a name can have only one CNAME; each set includes its target's records.
+    /// aliases, because a name can have only one CNAME; each set includes its target's records. Under a traffic rule,
+    /// aliases can follow a set of addresses.
     pub sets: Vec<Vec<RecordBundle>>,
-    /// Whether the records of a set are shuffled for each client.
+    /// Whether the records of a set are shuffled for each client, unless it starts with an alias.
     pub shuffled: bool,
     /// The end positions of the groups of a shuffled set, ascending. Records are shuffled only within their group, so
     /// later groups are dropped first. Empty if the set is one group.
@@ -195,8 +196,7 @@ impl AnswerDraft {
     /// Keeps only the set selected by the random number `random`, to avoid querying recursors for sets that the client
     /// does not get.
     pub fn choose_set(&mut self, random: u64) {
-        let weights = self.sets.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
-        if let Some(chosen) = choose_by_weight(weights, &mut SplitMix64(random)) {
+        if let Some(chosen) = choose_by_weight(self.set_weights().into_iter(), &mut SplitMix64(random)) {
             self.sets.swap(0, chosen);
             self.sets.truncate(1);
         }

@@ -30,6 +30,7 @@ pub struct AnswerLayout {
     authority: Range<usize>,
     additional: Range<usize>,
     sets: Vec<Vec<BundleLayout>>,
+    set_weights: Vec<u16>,
     /// The additional records of all bundles.
     bundled: Vec<BundledRecord>,
     record_count: usize,
@@ -97,6 +98,7 @@ impl AnswerLayout {
             authority: table.add_all(&draft.authority),
             additional: table.add_all(&draft.additional),
             sets: draft.sets.iter().map(|set| set.iter().map(|bundle| table.add_bundle(bundle)).collect()).collect(),
+            set_weights: draft.set_weights(),
             bundled: table.bundled,
             record_count: table.records.len(),
             shuffled: draft.shuffled,
@@ -165,10 +167,7 @@ impl AnswerLayout {
         match self.sets.as_slice() {
             [] => &[],
             [only] => only,
-            several => {
-                let weights = several.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
-                &several[choose_by_weight(weights, random).unwrap_or_default()]
-            }
+            several => &several[choose_by_weight(self.set_weights.iter().copied(), random).unwrap_or_default()],
         }
     }
 
@@ -196,7 +195,7 @@ impl AnswerLayout {
         count: usize,
         random: &mut SplitMix64,
     ) -> Vec<&'s BundleLayout> {
-        if !self.shuffled {
+        if !self.shuffled || set.first().is_some_and(|bundle| bundle.is_alias) {
             return set.iter().take(count).collect();
         }
 

@@ -58,6 +58,21 @@ impl AnswerDraft {
         self.sets.iter().flatten().any(|bundle| bundle.share().is_some())
     }
 
+    /// Returns the chance of each set: that of its first record, or under a traffic rule the shares of all its records.
+    pub(super) fn set_weights(&self) -> Vec<u16> {
+        if self.sets.len() < 2 || !self.is_steered() {
+            return self.sets.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight)).collect();
+        }
+        let shares = self.sets.iter().flatten().map(|bundle| Some(bundle.share()?.share));
+        let mut fractions = traffic_fractions(shares).into_iter();
+        let mut weights = Vec::with_capacity(self.sets.len());
+        for set in &self.sets {
+            let fraction: f64 = fractions.by_ref().take(set.len()).sum();
+            weights.push((fraction * f64::from(u16::MAX)).ceil() as u16);
+        }
+        weights
+    }
+
     /// Keeps only what an alias that leads here resolves to. Under a traffic rule, `random` draws the tag, so the
     /// result is for one client only.
     pub fn choose_for_alias(&mut self, random: u64) {
@@ -154,14 +169,14 @@ pub(super) fn steer_srv_records(bundles: &mut [RecordBundle]) {
     }
 }
 
-/// Sets the chances of aliases by their shares, where they have one.
-pub(super) fn steer_aliases(aliases: &mut [RecordBundle]) {
-    let fractions = traffic_fractions(aliases.iter().map(|alias| Some(alias.share()?.share)));
-    for (alias, fraction) in aliases.iter_mut().zip(fractions) {
-        if fraction > 0.0 {
-            alias.weight = (fraction * f64::from(u16::MAX)).ceil() as u16;
-        }
-    }
+/// Removes and returns the aliases of the tags that have a share, but none of the `addresses`. Without them, the tags
+/// with addresses would get all traffic, however small their shares are.
+pub(super) fn take_aliases_of_other_tags(
+    aliases: &mut Vec<RecordBundle>,
+    addresses: &[RecordBundle],
+) -> Vec<RecordBundle> {
+    let served: BTreeSet<_> = addresses.iter().filter_map(RecordBundle::share).map(RecordShare::group).collect();
+    aliases.extract_if(.., |alias| alias.share().is_some_and(|share| !served.contains(&share.group()))).collect()
 }
 
 fn shares_of(bundles: &[RecordBundle]) -> Vec<Option<RecordShare>> {

@@ -9,7 +9,7 @@ use super::{DnsLookup, address_record};
 use crate::dns::answer_draft::{AnswerDraft, DraftDependencies, RecordBundle};
 use crate::dns::domain_name::DomainName;
 use crate::dns::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
-use crate::dns::steering::{steer_aliases, steer_srv_records};
+use crate::dns::steering::{steer_srv_records, take_aliases_of_other_tags};
 use crate::instance_rank::{
     InstanceRank, RankCandidate, RankedInstance, has_preference, instance_weight, rank_instances,
 };
@@ -119,7 +119,7 @@ impl<'a> DnsLookup<'a> {
     }
 
     /// Address records of the requested type, each once. Aliases only when no instance of their rank or of a better one
-    /// has an address.
+    /// has an address, or under a traffic rule none of their tag.
     fn answer_addresses(self, instances: &[SelectedInstance<'a>], ttl: u32, depends: DraftDependencies) -> AnswerDraft {
         let mut bundles: Vec<RecordBundle> = Vec::new();
         let mut positions = BTreeMap::new();
@@ -158,7 +158,7 @@ impl<'a> DnsLookup<'a> {
         }
 
         let is_alias = |bundle: &RecordBundle| bundle.answer.data.record_type() == RecordType::CNAME;
-        let (aliases, addresses): (Vec<_>, Vec<_>) = bundles.into_iter().partition(is_alias);
+        let (mut aliases, addresses): (Vec<_>, Vec<_>) = bundles.into_iter().partition(is_alias);
         let prefers_alias = best_alias.is_some_and(|alias| best_ip.is_none_or(|ip| alias < ip));
         // A resolver applies an alias to all record types, so one in an AAAA or HTTPS answer would hide the other
         // instances. Only a question for IPv4 addresses still gets it, because its client may be unable to use IPv6.
@@ -167,7 +167,14 @@ impl<'a> DnsLookup<'a> {
             (self.answer_aliases(aliases, depends), addresses)
         } else {
             let records_max = if self.zone.a_record_limit > 0 { self.zone.a_record_limit } else { usize::MAX };
-            (AnswerDraft { records_max, ..AnswerDraft::ranked(addresses, depends) }, aliases)
+            let mut draft = AnswerDraft { records_max, ..AnswerDraft::ranked(addresses, depends) };
+            if draft.is_steered() && [RecordType::A, RecordType::AAAA].contains(&self.question.record_type) {
+                let others = take_aliases_of_other_tags(&mut aliases, &draft.sets[0]);
+                let others = self.answer_aliases(others, draft.dependencies.clone());
+                draft.sets.extend(others.sets);
+                draft.dependencies = others.dependencies;
+            }
+            (draft, aliases)
         };
         draft.note_outranked(omitted);
         AnswerDraft { unusable, ..draft }
@@ -179,7 +186,6 @@ impl<'a> DnsLookup<'a> {
         let mut aliases: Vec<RecordBundle> = sets.into_iter().flatten().collect();
         // An alias that leads here follows the first set, which must not depend on the order of the instances.
         aliases.sort_by(|left, right| left.answer.cmp(&right.answer));
-        steer_aliases(&mut aliases);
 
         let mut sets = Vec::new();
         for RecordBundle { answer, weight, instance, .. } in aliases {

@@ -113,7 +113,8 @@ fn unite(parts: Vec<PartDraft>) -> Option<AnswerDraft> {
     let order = |draft: &AnswerDraft| (draft.sets.is_empty(), draft.best_rank(), !draft.shuffled);
     let best = (0..existing.len()).min_by_key(|position| order(&existing[*position].draft))?;
 
-    let mut united = if existing[best].draft.shuffled {
+    let is_only_choice = existing.len() == 1 && existing[best].draft.sets.len() > 1;
+    let mut united = if existing[best].draft.shuffled && !is_only_choice {
         let listing = existing.extract_if(.., |part| part.draft.shuffled).collect();
         unite_records(listing)
     } else {
@@ -133,7 +134,8 @@ fn unite_records(listing: Vec<PartDraft>) -> AnswerDraft {
     let mut bundles = Vec::new();
     for (position, PartDraft { draft, is_local }) in listing.into_iter().enumerate() {
         let is_beside_rule = has_rule && !draft.is_steered();
-        for mut bundle in draft.sets.into_iter().flatten() {
+        // Any further sets are aliases, which cannot be combined.
+        for mut bundle in draft.sets.into_iter().take(1).flatten() {
             bundle.remoteness = if is_local { 0 } else { position + 1 };
             if let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
                 // The ranks are counted again, and must not hide a duplicate until then.

@@ -123,11 +123,18 @@ fn each_address_family_has_its_own_division() {
 }
 
 #[test]
-fn host_names_follow_the_shares_but_hide_no_address() {
+fn host_names_follow_the_shares_but_hide_no_address_of_their_tag() {
     let hosts = "blue at=a.example, green at=b.example, green at=c.example";
     check(CANARY, hosts, RecordType::A, &[("a.example.", 90), ("b.example.", 5), ("c.example.", 5)]);
     check("blue=0 green=1", "blue, green at=b.example", RecordType::A, &[("b.example.", 100)]);
-    check(CANARY, "blue, green at=b.example", RecordType::A, &[("1", 100)]);
+    check(CANARY, "blue, green at=b.example", RecordType::A, &[("1", 90), ("b.example.", 10)]);
+    check(CANARY, "blue at=a.example, green, green at=b.example", RecordType::A, &[("a.example.", 90), ("2", 10)]);
+    check(CANARY, "blue at=a.example, green at=::2", RecordType::AAAA, &[("a.example.", 90), ("::2", 10)]);
+    check("a=5 b=3 c=2", "a, b at=b.example, c", RecordType::A, &[("1", 50), ("b.example.", 30), ("3", 20)]);
+
+    let mixed = (CANARY, "blue at=a.example, green");
+    check_answers(&draft("web.service._all.consul", RecordType::A, &[mixed]), &[("a.example.", 90), ("2", 10)]);
+    check_answers(&draft("web.service._all.consul", RecordType::A, &[mixed, ("", "x")]), &[("101 2", 100)]);
     for shares in [CANARY, "blue=1 green=0"] {
         check(shares, "blue priority=2, green at=b.example", RecordType::AAAA, &[("", 100)]);
     }
