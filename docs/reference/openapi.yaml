@@ -1243,13 +1243,15 @@ components:
         Reachable: {type: boolean}
     TagShare:
       type: object
-      description: The last three fields are missing if the token may not read the nodes of all instances.
+      description: The optional fields are missing if the token may not read the nodes of all instances.
       required: [Tag, Share, WantedPercent]
       properties:
         Tag: {type: string, description: Empty for the instances that have none of the rule's tags.}
         Share: {type: integer}
         WantedPercent: {type: number}
         EffectivePercent: {type: number}
+        IPv4Percent: {type: number, description: The share of A questions. Present only if it differs.}
+        IPv6Percent: {type: number, description: The share of AAAA questions. Present only if it differs.}
         Healthy: {type: integer}
         Instances: {type: integer}
     NodeLease:

@@ -55,6 +55,12 @@ pub struct TagShareBody {
 pub struct TagEffect {
     /// The percentage of the traffic.
     pub effective_percent: f64,
+    /// The percentage of the A questions, if that differs because some tags have no IPv4 address.
+    #[serde(rename = "IPv4Percent", default, skip_serializing_if = "Option::is_none")]
+    pub ipv4_percent: Option<f64>,
+    /// The same for AAAA questions and IPv6 addresses.
+    #[serde(rename = "IPv6Percent", default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_percent: Option<f64>,
     /// Number of healthy instances.
     pub healthy: usize,
     /// Number of all instances.
@@ -76,6 +82,8 @@ impl TrafficRuleBody {
             wanted_percent: to_percent(tag.wanted),
             effect: is_complete.then(|| TagEffect {
                 effective_percent: to_percent(tag.effective),
+                ipv4_percent: tag.ipv4.map(to_percent).filter(|percent| *percent != to_percent(tag.effective)),
+                ipv6_percent: tag.ipv6.map(to_percent).filter(|percent| *percent != to_percent(tag.effective)),
                 healthy: tag.healthy,
                 instances: tag.instances,
             }),
@@ -118,6 +126,9 @@ impl TrafficRuleBody {
     /// Says why a row gets what it does. Empty if that is what the rule wants.
     pub fn explain(&self, row: &TagShareBody) -> String {
         let Some(effect) = row.effect else { return "the token may not read all nodes".to_owned() };
+        if let Some(excess) = row.describe_family_excess() {
+            return excess;
+        }
         let reason = if effect.instances == 0 {
             "no instance has this tag"
         } else if effect.healthy == 0 {
@@ -151,6 +162,16 @@ impl TagShareBody {
         self.share > 0 && self.effect.is_some_and(|effect| effect.healthy == 0)
     }
 
+    /// Says so if the tag gets more than its share of the clients of one address family.
+    pub fn describe_family_excess(&self) -> Option<String> {
+        let effect = self.effect?;
+        let families = [("IPv4", effect.ipv4_percent), ("IPv6", effect.ipv6_percent)];
+        families.into_iter().find_map(|(family, percent)| {
+            let percent = format_percent(percent.filter(|percent| *percent > effect.effective_percent)?);
+            Some(format!("gets {percent} of the {family} lookups, because another tag has no {family} address"))
+        })
+    }
+
     /// Returns the tag, or the words for the instances without one.
     pub fn label(&self) -> &str {
         if self.tag.is_empty() { "(others)" } else { &self.tag }
@@ -160,7 +181,7 @@ impl TagShareBody {
     pub fn cells(&self) -> [String; 3] {
         let wanted = format_percent(self.wanted_percent);
         match self.effect {
-            Some(TagEffect { effective_percent, healthy, instances }) => {
+            Some(TagEffect { effective_percent, healthy, instances, .. }) => {
                 [wanted, format_percent(effective_percent), format!("{healthy} of {instances}")]
             }
             None => [wanted, "unknown".to_owned(), "unknown".to_owned()],
@@ -307,7 +328,7 @@ mod tests {
     use super::*;
 
     fn row(tag: &str, share: u16, effective_percent: f64, healthy: usize, instances: usize) -> TagShareBody {
-        let effect = Some(TagEffect { effective_percent, healthy, instances });
+        let effect = Some(TagEffect { effective_percent, ipv4_percent: None, ipv6_percent: None, healthy, instances });
         TagShareBody { tag: tag.to_owned(), share, wanted_percent: share.into(), effect }
     }
 
@@ -336,6 +357,14 @@ mod tests {
             ],
         );
         check(&[row("a", 100, 100.0, 1, 1), row("b", 0, 0.0, 1, 1)], none(), &["", "standby"]);
+    }
+
+    #[test]
+    fn a_standby_that_gets_an_address_family_is_not_shown_as_idle() {
+        let mut standby = row("b", 0, 0.0, 1, 1);
+        standby.effect.as_mut().unwrap().ipv6_percent = Some(100.0);
+        let reason = "gets 100% of the IPv6 lookups, because another tag has no IPv6 address";
+        check(&[row("a", 100, 100.0, 1, 1), standby], row("", 0, 0.0, 0, 0), &["", reason]);
     }
 
     #[test]

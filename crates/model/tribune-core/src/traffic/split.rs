@@ -1,8 +1,10 @@
 //! The wanted and the effective shares of a service, for operators.
 
+use std::net::IpAddr;
+
 use smol_str::SmolStr;
 
-use super::traffic_fractions;
+use super::{TrafficRule, traffic_fractions};
 use crate::ids::{InstanceId, NodeName};
 use crate::instance_rank::{RankCandidate, instance_weight, rank_instances};
 use crate::model::HealthStatus;
@@ -31,6 +33,10 @@ pub struct TagTraffic {
     pub wanted: f64,
     /// The fraction that it gets, from 0 to 1.
     pub effective: f64,
+    /// The fraction of the A questions that it gets, or `None` if no healthy instance has an IPv4 address.
+    pub ipv4: Option<f64>,
+    /// The same for AAAA questions and IPv6 addresses.
+    pub ipv6: Option<f64>,
     /// The number of its healthy instances.
     pub healthy: usize,
     /// The number of all its instances.
@@ -73,6 +79,13 @@ pub fn split_traffic(view: View<'_>, service: &str, only_passing: bool) -> Optio
         split.tags.push(TagTraffic { tag: it.tag.clone(), share: it.share, wanted, ..TagTraffic::default() });
     }
 
+    let ipv4 = split_family(rule, &candidates, "lan_ipv4", IpAddr::is_ipv4);
+    let ipv6 = split_family(rule, &candidates, "lan_ipv6", IpAddr::is_ipv6);
+    for (position, traffic) in split.tags.iter_mut().chain([&mut split.unlisted]).enumerate() {
+        traffic.ipv4 = ipv4.as_ref().map(|fractions| fractions[position]);
+        traffic.ipv6 = ipv6.as_ref().map(|fractions| fractions[position]);
+    }
+
     let index = rule.tag_index();
     for instance in view.instances(service) {
         let is_healthy = is_healthy(&instance);
@@ -89,4 +102,42 @@ pub fn split_traffic(view: View<'_>, service: &str, only_passing: bool) -> Optio
         split.instances.push(InstanceTraffic { node, id, tag, is_healthy, fraction });
     }
     Some(split)
+}
+
+/// Returns the fraction of one address family's questions for each tag, and last for the unlisted instances. Returns
+/// `None` if no candidate has such an address. `address_tag` names the tagged address that DNS prefers for the family.
+fn split_family(
+    rule: &TrafficRule,
+    candidates: &[RankCandidate<'_>],
+    address_tag: &str,
+    is_of_family: fn(&IpAddr) -> bool,
+) -> Option<Vec<f64>> {
+    let mut candidates = candidates.to_vec();
+    let mut has_address = false;
+    for candidate in &mut candidates {
+        let (service, node) = (&candidate.instance.service.value, &candidate.instance.node.value);
+        let addresses = [
+            service.tagged_addresses.get(address_tag).map(|tagged| tagged.address.as_str()),
+            Some(service.address.as_str()),
+            node.tagged_addresses.get(address_tag).map(SmolStr::as_str),
+            Some(node.address.as_str()),
+        ];
+        let address = addresses.into_iter().flatten().find(|address| !address.is_empty());
+        // A host name answers for both families.
+        if let Some(ip) = address.and_then(|address| address.parse::<IpAddr>().ok()) {
+            candidate.is_usable = is_of_family(&ip.to_canonical());
+            has_address |= candidate.is_usable;
+        }
+    }
+    if !has_address {
+        return None;
+    }
+
+    let standings = rank_instances(&candidates, None, &[], Some(rule));
+    let index = rule.tag_index();
+    let mut by_tag = vec![0.0; rule.shares.len() + 1];
+    for (candidate, fraction) in candidates.iter().zip(traffic_fractions(standings.iter().map(|it| it.share))) {
+        by_tag[index.position_of(&candidate.instance.service.value.tags).unwrap_or(rule.shares.len())] += fraction;
+    }
+    Some(by_tag)
 }

@@ -71,6 +71,18 @@ fn check(shares: &str, instances: &str, expected: &[u32]) {
 }
 
 #[test]
+fn each_address_family_is_reported_on_its_own() {
+    let families = |instances| {
+        let state = catalog("blue=1 green=0", 0, instances);
+        let split = split_traffic(state.view(&Authority::Unrestricted), "web", false).unwrap();
+        split.tags.iter().map(|tag| (tag.ipv4, tag.ipv6)).collect::<Vec<_>>()
+    };
+    assert_eq!(families("blue, green"), [(Some(1.0), None), (Some(0.0), None)]);
+    assert_eq!(families("blue, green at=::2"), [(Some(1.0), Some(0.0)), (Some(0.0), Some(1.0))]);
+    assert_eq!(families("blue at=a.example, green at=::2"), [(None, Some(1.0)), (None, Some(0.0))]);
+}
+
+#[test]
 fn a_share_is_divided_among_the_healthy_instances_by_weight() {
     check("blue=90 green=10", "blue, blue weight=2, blue critical, green, green", &[30, 60, 0, 5, 5]);
     check("blue=3 green=1", "blue, green weight=9000", &[75, 25]);

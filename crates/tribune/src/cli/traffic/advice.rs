@@ -35,11 +35,16 @@ pub(super) async fn require_service(client: &Client, sites: &[TrafficSite], serv
     Err(no_such("service", service, lists.iter().flat_map(BTreeMap::keys).map(String::as_str)))
 }
 
-/// Returns a warning for each name in the new rules that no instance has.
+/// Returns a warning for each name in the new rules that no instance has, and for tags with unlike addresses.
 pub(super) async fn find_mistakes(client: &Client, rules: &[TrafficRuleBody]) -> Vec<String> {
     let runs_somewhere = rules.iter().any(|rule| !rule.has_no_instances());
     let mut warnings = Vec::new();
     for rule in rules {
+        for row in rule.rows() {
+            let Some(excess) = row.describe_family_excess() else { continue };
+            let (tag, datacenter) = (row.label(), &rule.datacenter);
+            warnings.push(format!("Warning: in {datacenter}, {tag} {excess}. Give all tags the same families."));
+        }
         let is_meant_for_others = runs_somewhere && rule.has_no_instances();
         if is_meant_for_others || !rule.shares.iter().any(|row| row.has_no_instances() || row.is_unserved()) {
             continue;
