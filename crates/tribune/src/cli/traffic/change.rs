@@ -11,7 +11,8 @@ use super::{SiteOutcomes, TrafficSite};
 use crate::cli::output::{CommandResult, OutputFormat, error_text, print, replace_controls};
 
 const HTTP_NOTE: &str = "DNS, xDS and Nacos follow the rule. Consul's HTTP API lists the instances as registered.";
-const INCOMPLETE: &str = "Those datacenters may still have their previous rule. Repeat the command to finish.";
+const INCOMPLETE: &str = "Those datacenters may still have their previous rule. Repeat the command to finish, or run \
+                          it in a datacenter that has refused it.";
 
 /// What a datacenter has said about a new rule.
 struct StoredRule {
