@@ -27,7 +27,7 @@ use smol_str::SmolStr;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
-use tribune_api::caller_record::{CallerKey, CallerPage, CallerReceipt, CallerRow, RecordNoteKind, RowSubject};
+use tribune_api::caller_record::{CallerPage, CallerReceipt, CallerRow, RecordNoteKind, RowSubject};
 use tribune_api::diagnosis::AgentFinding;
 use tribune_core::lookup::{OpenLookup, ServiceUse, UseRoute};
 use tribune_core::{Authority, DatacenterName, FoldedName, LogThrottle, NodeName, State, Timestamp};
@@ -153,8 +153,7 @@ impl CallerLog {
 
     fn own_sender(&self, client: IpAddr, protocol: &'static str) -> CountedSender<'_> {
         let client = client.to_canonical();
-        let is_localhost = client == IpAddr::from([127, 0, 0, 1]) || (client.is_ipv6() && client.is_loopback());
-        let is_on_agent = is_localhost || client.is_unspecified() || client == self.address;
+        let is_on_agent = is_own_host(client, self.address);
         let address = if is_on_agent { self.address } else { client };
         CountedSender { address, protocol, program: "", agent: self.node.as_str(), is_on_agent, origin: "" }
     }
@@ -214,7 +213,8 @@ impl CallerLog {
                 address = Some(key.address);
                 if let (Some(state), RowSource::Firsthand) = (&state, source) {
                     // A query that does not exist here has no service. Its own datacenter counts that of another.
-                    let Some(service) = self.service_of(key, state) else { continue };
+                    let used = ServiceUse { name: key.service.as_str(), route: key.route, scope: key.scope.as_str() };
+                    let Some(service) = self.service_of(used, state) else { continue };
                     row.is_known = has_service(state, &service);
                     key.service = service;
                     key.route = key.route.min(UseRoute::Query);
@@ -228,14 +228,14 @@ impl CallerLog {
     }
 
     /// Returns the service that a caller has looked up, if this datacenter can tell.
-    fn service_of(&self, key: &CallerKey, state: &State) -> Option<SmolStr> {
-        if key.route != UseRoute::UnresolvedQuery {
-            return Some(FoldedName::new(&key.service).as_str().into());
+    fn service_of(&self, used: ServiceUse<&str>, state: &State) -> Option<SmolStr> {
+        if used.route != UseRoute::UnresolvedQuery {
+            return Some(FoldedName::new(used.name).as_str().into());
         }
-        if !key.scope.is_empty() && key.scope != self.datacenter.as_str() {
+        if !used.scope.is_empty() && !used.scope.eq_ignore_ascii_case(self.datacenter.as_str()) {
             return None;
         }
-        let query = state.find_prepared_query(&key.service).ok()??;
+        let query = state.find_prepared_query(used.name).ok()??;
         Some(FoldedName::new(&query.value.service.service).as_str().into())
     }
 
@@ -276,6 +276,12 @@ fn attribute_to(node: &NodeName, mut row: CallerRow) -> Option<CallerRow> {
         }
     }
     Some(row)
+}
+
+/// Returns whether a client runs on the host of the agent at the address `agent`.
+fn is_own_host(client: IpAddr, agent: IpAddr) -> bool {
+    let is_localhost = client == IpAddr::from([127, 0, 0, 1]) || (client.is_ipv6() && client.is_loopback());
+    is_localhost || client.is_unspecified() || client == agent
 }
 
 fn has_service(state: &State, name: &str) -> bool {

@@ -51,6 +51,7 @@ pub use read::blocking::{BehindResponse, DatacenterApiConfig};
 pub use read::remote_copy::UnansweredStaleRead;
 pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
+pub use routes::callers::DROPPED_UNKNOWN_NAMES;
 pub use routes::event::{ReceivedEvents, UserEvents};
 pub use server_operations::{InvitationEndpoint, KeyringCommand, ServerOperations};
 

@@ -11,12 +11,15 @@ use tribune_api::clients::{COMMAND_PROGRAM, WATCH_PROGRAM, program_of_user_agent
 use tribune_api::query_parameters::{is_likely_blocking, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_api::routes::{RouteKind, RouteSubject};
-use tribune_api::{ApiRoute, OriginAgent};
+use tribune_api::{ApiRoute, OriginAgent, headers};
 use tribune_core::lookup::{GROUP_SCOPE, OpenLookup, ServiceUse, UseRoute};
 use tribune_net::ClientAddress;
 
 use super::tally::CountedSender;
-use super::{CallerLog, HTTP};
+use super::{CallerLog, HTTP, is_own_host};
+
+/// The routes that look up a service by name, although their kind does not say so.
+const OTHER_LOOKUP_ROUTES: [&str; 2] = ["/v1/agent/health/service/name/{*name}", "/v1/health/ingress/{*name}"];
 
 impl CallerLog {
     /// Counts a request that has entered at this agent. A blocking query is current until the result is dropped.
@@ -37,41 +40,68 @@ impl CallerLog {
         let entry = request.extensions().get::<Arc<OriginAgent>>()?;
         let agent = entry.node.as_str();
         let is_remote = entry.datacenter != self.datacenter;
-        if !is_remote && !self.old_agents.load().contains(agent) {
-            return None;
-        }
         let address = request.extensions().get::<ClientAddress>()?.0.to_canonical();
         let origin = if is_remote { entry.datacenter.as_str() } else { "" };
-        self.count_from(
-            route,
-            request,
-            CountedSender { address, protocol: HTTP, program, agent, is_on_agent: true, origin },
-        )
+        let sender = CountedSender { address, protocol: HTTP, program, agent, is_on_agent: true, origin };
+        if is_remote || self.old_agents.load().contains(agent) {
+            return self.count_from(route, request, sender);
+        }
+
+        // The agent reports the name of a query, which may be gone by then.
+        if route.subject == RouteSubject::PreparedQuery {
+            let client = headers::parse_forwarded_for(request.headers().get(headers::FORWARDED_FOR)?.as_bytes())?;
+            let is_on_agent = is_own_host(client, address);
+            let sender = CountedSender { address: if is_on_agent { address } else { client }, is_on_agent, ..sender };
+            with_use(route, request, |used| {
+                self.resolve_first_use(used, sender);
+                self.tally.count(used, sender, 0);
+            });
+        }
+        None
     }
 
     fn count_from<B>(&self, route: &ApiRoute, request: &Request<B>, sender: CountedSender<'_>) -> Option<OpenLookup> {
-        let path = routed_path(request.uri().path());
-        let query = request.uri().query().unwrap_or_default();
-        let scope = scope_of(query);
-        let rest = path.strip_prefix(route.prefix())?;
-        let used = if route.subject == RouteSubject::PreparedQuery {
-            ServiceUse { name: rest.strip_suffix("/execute")?, route: UseRoute::UnresolvedQuery, scope: &*scope }
-        } else {
-            ServiceUse { name: rest, route: UseRoute::Name, scope: &*scope }
-        };
-        if is_likely_blocking(query) {
-            return Some(self.tally.open(used, sender));
-        }
-        self.tally.count(used, sender, 1);
-        None
+        with_use(route, request, |used| {
+            self.resolve_first_use(used, sender);
+            if is_likely_blocking(request.uri().query().unwrap_or_default()) {
+                return Some(self.tally.open(used, sender));
+            }
+            self.tally.count(used, sender, 1);
+            None
+        })?
     }
+
+    /// Records the service of a query that is new to the tally. A job may delete its query before the next sweep.
+    fn resolve_first_use(&self, used: ServiceUse<&str>, sender: CountedSender<'_>) {
+        if used.route == UseRoute::UnresolvedQuery
+            && let Some(replica) = &self.replica
+            && !self.tally.has(used, sender)
+            && let Some(service) = self.service_of(used, &replica.state())
+        {
+            self.tally.count(ServiceUse { name: service.as_str(), route: UseRoute::Query, ..used }, sender, 0);
+        }
+    }
+}
+
+/// Calls `count` with what a request looks up, if it looks up anything.
+fn with_use<B, T>(route: &ApiRoute, request: &Request<B>, count: impl FnOnce(ServiceUse<&str>) -> T) -> Option<T> {
+    let path = routed_path(request.uri().path());
+    let scope = scope_of(request.uri().query().unwrap_or_default());
+    let rest = path.strip_prefix(route.prefix())?;
+    let used = if route.subject == RouteSubject::PreparedQuery {
+        ServiceUse { name: rest.strip_suffix("/execute")?, route: UseRoute::UnresolvedQuery, scope: &*scope }
+    } else {
+        ServiceUse { name: rest, route: UseRoute::Name, scope: &*scope }
+    };
+    Some(count(used))
 }
 
 /// Returns the program that sends a request, if it may be a lookup. Tribune's own pages and commands make none.
 fn calling_program<'a, B>(route: &ApiRoute, request: &'a Request<B>) -> Option<&'a str> {
     let names_service = route.lists_instances()
         || route.kind == RouteKind::ServiceDetails
-        || route.subject == RouteSubject::PreparedQuery;
+        || route.subject == RouteSubject::PreparedQuery
+        || OTHER_LOOKUP_ROUTES.contains(&route.pattern);
     if !names_service || !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
@@ -130,6 +160,8 @@ mod tests {
             ("/v1/catalog/service/web?dc=%5Fall", "Name web@_all app/1 0"),
             ("/v1/health/checks/web", "Name web@ app/1 0"),
             ("/v1/health/connect/web", "Name web@ app/1 0"),
+            ("/v1/health/ingress/web", "Name web@ app/1 0"),
+            ("/v1/agent/health/service/name/web?format=text", "Name web@ app/1 0"),
             ("/v1/query/near/execute", "UnresolvedQuery near@ app/1 0"),
             ("/v1/query/near/explain", ""),
             ("/v1/health/service/", ""),

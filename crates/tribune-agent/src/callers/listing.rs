@@ -17,6 +17,7 @@ use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::lookup::{GROUP_SCOPE, UseRoute};
 use tribune_core::{Authority, FoldedName, Timestamp};
 use tribune_gossip::MemberStatus;
+use tribune_http::DROPPED_UNKNOWN_NAMES;
 use tribune_rpc::NodeCall;
 
 use super::exchange::{HEARTBEAT_INTERVAL, keeps_no_record, on_own_clock, other_servers};
@@ -28,6 +29,8 @@ use crate::membership;
 
 /// An agent that has not reported for this long has missed two heartbeats.
 const REPORT_AGE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(2).saturating_add(Duration::from_secs(15));
+/// An agent that is found to have failed this soon after a report has reported until it failed.
+const FAILURE_DELAY_MAX: Duration = REPORT_AGE_MAX.saturating_mul(2);
 /// Open lookups that have not been renewed for this long have ended with their agent.
 const OPEN_AGE_MAX: Duration = OPEN_RENEWAL.saturating_mul(2);
 /// Maximum number of clients of a service that one server lists in `/v1/tribune/clients`, the most recent first.
@@ -196,13 +199,12 @@ impl MergedExcerpts {
     ) -> Vec<CallerGapBody> {
         let members = own.pool.members();
         for member in members.iter().filter(|it| it.status != MemberStatus::Left && it.id != own.own_info.id) {
-            let silence = now.duration_since(self.time_of(RecordNoteKind::Reported, &member.name));
+            let failed_for = (member.status == MemberStatus::Failed).then(|| member.since.elapsed());
             if keeps_no_record(member) {
                 nodes.insert(member.name.clone(), Some(NodeGap::OldVersion));
             } else if membership::is_server(member) {
                 nodes.entry(member.name.clone()).or_insert(Some(NodeGap::ServerSilent));
-            } else if member.status == MemberStatus::Failed || silence > REPORT_AGE_MAX {
-                // It may be cut off, and answer from its cache.
+            } else if self.may_hide_callers(&member.name, failed_for, now) {
                 nodes.insert(member.name.clone(), Some(NodeGap::AgentSilent));
             }
         }
@@ -215,6 +217,15 @@ impl MergedExcerpts {
         by_gap.into_iter().map(|(gap, nodes)| CallerGapBody::ongoing(gap.describe(), nodes)).collect()
     }
 
+    /// Returns whether a client agent may answer lookups of the service that it has not reported.
+    fn may_hide_callers(&self, agent: &str, failed_for: Option<Duration>, now: Timestamp) -> bool {
+        let silence = now.duration_since(self.time_of(RecordNoteKind::Reported, agent));
+        let Some(failed_for) = failed_for else { return silence > REPORT_AGE_MAX };
+        // If it is only cut off, it answers from its cache, which has nothing but what was looked up there before.
+        let has_served = self.callers.keys().any(|key| key.agent == agent && key.origin.is_empty());
+        has_served || silence.saturating_sub(failed_for) > FAILURE_DELAY_MAX
+    }
+
     /// Returns the gaps for callers of `service` that may have been lost.
     fn losses(&self, service: &str, is_known: bool) -> Vec<CallerGapBody> {
         let mut by_reason: BTreeMap<&str, (Timestamp, Vec<String>)> = BTreeMap::new();
@@ -225,7 +236,7 @@ impl MergedExcerpts {
                 // Another server has the record from before.
                 RecordNoteKind::ServerFileDamaged if self.counted_since < at => continue,
                 RecordNoteKind::Dropped => "has dropped callers at a limit of its record",
-                RecordNoteKind::DroppedUnknown => "has dropped callers of names that it does not have, at their limit",
+                RecordNoteKind::DroppedUnknown => DROPPED_UNKNOWN_NAMES,
                 RecordNoteKind::AgentFileDamaged | RecordNoteKind::ServerFileDamaged => "has found a record damaged",
                 RecordNoteKind::Other => "has lost callers",
             };
@@ -370,6 +381,24 @@ mod tests {
         ] {
             let gaps = merge(10, vec![note(kind, about, day(at))]).losses("web", is_known);
             assert_eq!(gaps.len(), expected, "{kind:?} {about} {is_known} {at}");
+        }
+    }
+
+    #[test]
+    fn a_failed_agent_is_a_gap_only_if_it_has_served_the_service_or_was_silent_before() {
+        let hours = |number| Some(Duration::from_hours(number));
+        for (agent, reported, failed_for, expected) in [
+            ("idle", 40, None, false),
+            ("idle", 38, None, true),
+            ("idle", 38, hours(48), false),
+            ("idle", 38, hours(47), true),
+            ("agent", 38, hours(48), true),
+        ] {
+            let report = RecordNote { kind: RecordNoteKind::Reported, node: agent.into(), service: "".into() };
+            let merged =
+                merge(0, vec![CallerRow { subject: RowSubject::Note(report), ..lookup("", 0, day(reported)) }]);
+            assert_eq!(merged.may_hide_callers(agent, failed_for, day(40)), expected, "{agent} {failed_for:?}");
+            assert!(merged.may_hide_callers("never-reported", failed_for, day(40)));
         }
     }
 

@@ -34,7 +34,7 @@ const UNKNOWN_CALLERS_MAX: usize = SERVER_CALLERS_MAX / 2;
 const UNKNOWN_PER_ADDRESS_MAX: usize = 5_000;
 /// Maximum number of programs and scopes that are told apart for one service and address. Further ones share a row.
 const VARIANTS_MAX: usize = 32;
-/// Maximum number of notes that name a node: a few for each that has run in a day.
+/// Maximum number of notes that name a node: a few for each that has run in the last days.
 const NODE_NOTES_MAX: usize = 50_000;
 /// Maximum length of a scope, a protocol and an origin. The name of any datacenter fits.
 pub(super) const SCOPE_BYTES_MAX: usize = 64;
@@ -42,8 +42,8 @@ pub(super) const SCOPE_BYTES_MAX: usize = 64;
 /// The scope of that shared row.
 const SEVERAL_SCOPES: &str = "(several)";
 
-/// How long the last report of an agent is remembered.
-const REPORT_RETENTION: Duration = Duration::from_hours(24);
+/// How long the last report of an agent is remembered: longer than a failed one stays a member by default.
+const REPORT_RETENTION: Duration = Duration::from_hours(96);
 /// Interval at which expired rows are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(10);
 /// After a longer pause, or such a step of the clock, the record has not counted continuously.
@@ -267,8 +267,12 @@ impl CallerRecord {
         let is_full = self.total.all >= SERVER_CALLERS_MAX || of_address.all >= CALLERS_PER_ADDRESS_MAX;
         let has_many_unknown =
             self.total.unknown >= UNKNOWN_CALLERS_MAX || of_address.unknown >= UNKNOWN_PER_ADDRESS_MAX;
-        if !is_known && (is_full || has_many_unknown) {
-            return loss(RecordNoteKind::DroppedUnknown, "");
+        // Another datacenter records the reads of its services, but not the queries that it runs for DNS or xDS.
+        let is_remote_query = key.route == UseRoute::Query && !key.scope.is_empty();
+        if !is_known && !is_remote_query && (is_full || has_many_unknown) {
+            // The operator has to find that host.
+            let node = key.address.to_string().into();
+            return Some(RecordNote { kind: RecordNoteKind::DroppedUnknown, node, service: SmolStr::default() });
         }
         if is_full {
             return loss(RecordNoteKind::Dropped, "");

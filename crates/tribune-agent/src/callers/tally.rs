@@ -108,7 +108,7 @@ impl LookupTally {
         }
     }
 
-    /// Counts lookups.
+    /// Counts lookups. With a `count` of 0, a new caller is recorded without adding to the rates.
     pub(super) fn count(&self, used: ServiceUse<&str>, sender: CountedSender<'_>, count: u32) {
         self.with_counter(used, sender, |counter| counter.count.fetch_add(count, Relaxed));
     }
@@ -120,6 +120,12 @@ impl LookupTally {
             OpenLookup::new(&counter.open)
         };
         self.with_counter(used, sender, open).unwrap_or_default()
+    }
+
+    /// Returns whether a caller has a counter.
+    pub(super) fn has(&self, used: ServiceUse<&str>, sender: CountedSender<'_>) -> bool {
+        let hash = self.hash(used, sender);
+        find(&self.bucket(hash).load(), hash, used, sender).is_some()
     }
 
     /// Waits until a counter has been added since the last such wait.
@@ -268,11 +274,12 @@ impl CallerCounter {
                 == [sender.protocol, sender.program, sender.agent, sender.origin]
     }
 
-    /// Returns a row if there have been lookups, if some have ended, or if open ones are due to count again.
+    /// Returns a row if the counter is new, if lookups have come or ended, or if open ones are due to count again.
     fn take_row(&self, now: Timestamp) -> Option<CallerRow> {
         let count = self.count.swap(0, Relaxed);
         let open = u32::try_from(Arc::strong_count(&self.open) - 1).unwrap_or(u32::MAX);
-        let is_due = open > 0 && Duration::from_millis(now.0.abs_diff(self.swept_at.load(Relaxed))) >= OPEN_RENEWAL;
+        let swept_at = self.swept_at.load(Relaxed);
+        let is_due = swept_at == 0 || (open > 0 && Duration::from_millis(now.0.abs_diff(swept_at)) >= OPEN_RENEWAL);
         if self.swept_open.swap(open, Relaxed) == open && count == 0 && !is_due {
             return None;
         }

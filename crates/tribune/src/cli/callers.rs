@@ -80,6 +80,10 @@ fn describe(body: &CallersBody, has_period: bool, now: Timestamp) -> String {
 
     let coverage = body.datacenters.iter().map(|datacenter| {
         let since = match datacenter.counted_since.as_str() {
+            "" if datacenter.gaps.is_empty() => {
+                let state = "restricted: its reads of exported services are listed";
+                return vec![datacenter.name.clone(), "not asked".to_owned(), state.to_owned()];
+            }
             "" => "unknown".to_owned(),
             time => format!("{time} ({} ago)", age(time, now)),
         };
@@ -110,12 +114,14 @@ fn describe_gaps(body: &CallersBody) -> String {
         }
     }
     let gaps = || body.datacenters.iter().flat_map(|datacenter| &datacenter.gaps);
-    if gaps().any(|gap| gap.until.is_empty()) {
-        text.push_str(
-            "Run this again once that is resolved. `tribune force-leave` removes a node that is gone for good.",
-        );
-    } else {
-        text.push_str("With -since, a shorter period that begins after that is complete.");
+    if gaps().any(|gap| gap.until.is_empty() && gap.nodes.is_empty()) {
+        text.push_str("Run this again once every datacenter answers, or list a single one with -datacenter.\n");
+    }
+    if gaps().any(|gap| gap.until.is_empty() && !gap.nodes.is_empty()) {
+        text.push_str("Repair or upgrade those nodes. `tribune force-leave` removes one that is gone for good.\n");
+    }
+    if gaps().any(|gap| !gap.until.is_empty()) {
+        text.push_str("With -since, a shorter period leaves out a gap that has ended.\n");
     }
     text
 }
@@ -134,6 +140,7 @@ mod tests {
         let text = describe(&body, false, Timestamp::UNIX_EPOCH);
         assert!(text.starts_with("No caller of web was found, but some may be missing.") && !text.contains("Nobody"));
         assert!(describe_gaps(&body).contains("  ams refused:  [2J\n"));
+        assert!(describe_gaps(&body).contains("-datacenter") && !describe_gaps(&body).contains("force-leave"));
     }
 
     #[test]

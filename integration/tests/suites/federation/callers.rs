@@ -124,8 +124,53 @@ fn a_restricted_datacenter_neither_learns_nor_hides_callers() {
         Agent::new(federation.dc(number), 0).with_secret(&federation.dc(number).management_token().unwrap())
     });
     wait("look up", || fra.get("/v1/health/service/web").map(drop));
-    wait("the partner is named", || is_incomplete(&fra, "web", &["partner is restricted"]));
+    wait("the partner is named", || contains(&fra.run("callers web")?, &["partner", "not asked", "600 seconds"]));
+    step("and not asked", || is_incomplete(&fra, "-datacenter=partner web", &["partner is restricted"]));
     wait("the partner is refused", || is_incomplete(&partner, "web", &["No caller of web was found", "fra refused"]));
+
+    wait("register", || fra.register("shared", "10.0.0.1"));
+    wait("export", || fra.run("services export -name=shared -consumer-peers=partner").map(drop));
+    wait("the partner looks up", || partner.resolves("shared.service.fra", &["10.0.0.1"]));
+    wait("its read is listed", || contains(&fra.run("callers shared")?, &["(some host)"]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn random_names_in_one_datacenter_leave_the_services_of_another_complete() {
+    let federation = start_invited(vec![Member::new("fra", 1, 0), Member::new("ams", 1, 0)]);
+    let [fra, ams] = [0, 1].map(|number| Agent::new(federation.dc(number), 0));
+    wait("register", || fra.register("web", "10.0.0.1"));
+    wait("register another", || fra.register("db", "10.0.0.2"));
+    wait("create a query", || fra.create_query("db", &json!({})));
+    for number in 0..5100 {
+        ams.query(&format!("random-{number}.service"), RecordType::A).unwrap();
+    }
+    wait("a name that is nowhere has a gap", || is_incomplete(&fra, "gone", &["ams has dropped lookups", "-since"]));
+
+    wait("look up", || ams.resolves("web.service.fra", &["10.0.0.1"]));
+    wait("the read is listed", || contains(&fra.run("callers web")?, &["(some host)", "600 seconds"]));
+    wait("execute the query", || ams.resolves("db.query.fra", &["10.0.0.2"]));
+    wait("its host is listed", || contains(&fra.run("callers db")?, &[&federation.dc(1).name(0), "DNS query"]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_query_that_is_deleted_at_once_leaves_its_caller() {
+    let cluster = step("start", || TestCluster::start(1, 1));
+    for number in [0, 1] {
+        let agent = Agent::new(&cluster, number);
+        wait("the agent is ready", || agent.get("/v1/query").map(drop));
+        // Several, because a sweep may come between the execution and the deletion.
+        for service in (0..10).map(|round| format!("job-{number}-{round}")) {
+            let definition = json!({"Name": service, "Service": {"Service": service}}).to_string();
+            let created = cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(definition)).unwrap();
+            let path = format!("/v1/query/{}", created.json().unwrap()["ID"].as_str().unwrap());
+            agent.get(&format!("{path}/execute")).unwrap();
+            cluster.send_until_ok(0, &Request::new("DELETE", &path)).unwrap();
+            let expected = [format!("{} {} HTTP query", cluster.name(number), cluster.datacenter())];
+            wait("the caller is listed", || lists(&agent, &service, &expected).map(drop));
+        }
+    }
 }
 
 #[test]
@@ -225,4 +270,16 @@ fn a_client_agent_counts_without_servers_and_repairs_a_damaged_record() {
     }
     wait("the damage is a gap", || is_incomplete(&host, "idle", &["found a record damaged"]));
     wait("and a warning", || contains(&server.try_run("status")?.1, &["record of callers damaged"]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_failed_host_is_a_gap_only_for_the_services_that_it_has_used() {
+    let mut cluster = step("start", || TestCluster::start(1, 1));
+    let [server, host] = [0, 1].map(|number| Agent::new(&cluster, number));
+    wait("look up", || host.get("/v1/health/service/web").map(drop));
+    wait("it is listed", || contains(&server.run("callers web")?, &[&cluster.name(1)]));
+    step("crash the host", || cluster.kill(1));
+    wait("its service has a gap", || is_incomplete(&server, "web", &[&cluster.name(1), "force-leave"]));
+    step("another has none", || server.run("callers idle"));
 }

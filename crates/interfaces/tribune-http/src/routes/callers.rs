@@ -1,7 +1,8 @@
 //! Handler for `/v1/tribune/callers`: the hosts of all datacenters that have looked up a service.
 //!
 //! Each datacenter records the lookups that enter at its own agents, and decides who may read them. One that does not
-//! tell is named as a gap, and so is never taken for one without callers.
+//! tell is named as a gap, and so is never taken for one without callers. The exception is one that can have got the
+//! service only from another datacenter, which records that read.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +10,7 @@ use axum::Router;
 use axum::response::Response;
 use futures::future::join_all;
 use http::StatusCode;
-use tribune_api::callers::{CALLER_RETENTION, CallerGapBody, CallersBody};
+use tribune_api::callers::{CALLER_RETENTION, CallerGapBody, CallersBody, CountingDatacenterBody};
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
@@ -28,6 +29,12 @@ use crate::server_context::ServerContext;
 /// Default and maximum time for which the other datacenters are awaited. The other servers get half of it.
 const CALLERS_WAIT_MAX: Duration = Duration::from_secs(8);
 
+/// How late a datacenter may tell the one that has a service that it has read it from its cache.
+const RELAYED_READ_DELAY: Duration = Duration::from_mins(10);
+
+/// The reason of the gap that a flood of random names causes. The services of other datacenters are such names, too.
+pub const DROPPED_UNKNOWN_NAMES: &str = "has dropped lookups of names that it does not have, after too many at";
+
 /// Maximum length of another datacenter's error that a gap quotes.
 const QUOTED_CHARACTERS_MAX: usize = 300;
 
@@ -45,6 +52,8 @@ struct CallersQuestion {
 struct CountingDatacenter {
     name: DatacenterName,
     obstacle: Option<&'static str>,
+    /// Whether it can use only exported services, and can report its reads of them.
+    reports_reads: bool,
 }
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
@@ -76,6 +85,8 @@ async fn list_callers(
         }
     }
 
+    let restricted: Vec<_> = datacenters.extract_if(.., |it| it.reports_reads && only.is_none()).collect();
+
     call.show_token(&context.authority);
     let question = CallersQuestion { service, timeout, call };
     let mut parts = join_all(datacenters.iter().map(|datacenter| ask(&context, datacenter, &question))).await;
@@ -84,6 +95,7 @@ async fn list_callers(
         parts[0].datacenters.iter_mut().for_each(|own| own.gaps.push(gap.clone()));
     }
     let mut body = CallersBody::combine(question.service.as_str(), parts, start);
+    rely_on_relayed_reads(&mut body, &restricted);
 
     // The token may have changed during the wait.
     let caller = context.dc.authorizer.renew(&context.authority).await?;
@@ -92,6 +104,25 @@ async fn list_callers(
     let acls = ListFilter::new(&caller);
     hide_nodes(&mut body, &acls);
     Ok(acls.respond(JsonBody::from(json::to_vec(&body, query.layout)?)))
+}
+
+/// Covers the datacenters that cannot tell their callers by their reads, which the one with the service has recorded.
+/// This follows [`CallersBody::combine`], which drops those reads for a datacenter without gaps.
+fn rely_on_relayed_reads(body: &mut CallersBody, restricted: &[CountingDatacenter]) {
+    let mut is_relied_on = !restricted.is_empty();
+    if body.datacenters.iter().any(|datacenter| datacenter.has_service) {
+        for datacenter in &mut body.datacenters {
+            is_relied_on |= datacenter.gaps.iter().any(|gap| gap.reason == DROPPED_UNKNOWN_NAMES);
+            datacenter.gaps.retain(|gap| gap.reason != DROPPED_UNKNOWN_NAMES);
+        }
+    }
+    for datacenter in restricted {
+        body.datacenters.push(CountingDatacenterBody { name: datacenter.name.to_string(), ..Default::default() });
+    }
+    if is_relied_on {
+        body.complete = body.datacenters.iter().all(|datacenter| datacenter.gaps.is_empty());
+        body.delay_seconds = RELAYED_READ_DELAY.as_secs();
+    }
 }
 
 fn parse_period(query: &Query, name: &str) -> Result<Option<Duration>, ApiError> {
@@ -103,23 +134,27 @@ fn parse_period(query: &Query, name: &str) -> Result<Option<Duration>, ApiError>
 
 /// Returns this datacenter, and then all others.
 fn list_datacenters(context: &ServerContext, status: &FederationStatus) -> Vec<CountingDatacenter> {
-    let mut all = vec![CountingDatacenter { name: context.dc.config.name.clone(), obstacle: None }];
+    let mut all =
+        vec![CountingDatacenter { name: context.dc.config.name.clone(), obstacle: None, reports_reads: false }];
     // A removed datacenter has no servers.
     for other in status.datacenters.iter().filter(|it| it.state != LinkState::Local && !it.entry.servers.is_empty()) {
-        let obstacle = if other.trust == DatacenterTrust::Restricted {
-            // The question would tell it the names of services that are not exported.
-            Some("is restricted, so it was not asked; only its reads of exported services are listed")
-        } else if matches!(other.state, LinkState::Unreachable | LinkState::Rejected) {
+        let is_restricted = other.trust == DatacenterTrust::Restricted;
+        let is_reachable = !matches!(other.state, LinkState::Unreachable | LinkState::Rejected);
+        let obstacle = if !is_reachable {
             Some("could not be asked: it is unreachable")
+        } else if is_restricted {
+            // The question would tell it the names of services that are not exported.
+            Some("is restricted, so it was not asked")
         } else {
             None
         };
-        all.push(CountingDatacenter { name: other.entry.name.clone(), obstacle });
+        let reports_reads = is_restricted && is_reachable;
+        all.push(CountingDatacenter { name: other.entry.name.clone(), obstacle, reports_reads });
     }
     for name in &context.dc.config.consul_datacenters {
         if all.iter().all(|known| known.name != *name) {
             let obstacle = Some("runs Consul, which does not record callers");
-            all.push(CountingDatacenter { name: name.clone(), obstacle });
+            all.push(CountingDatacenter { name: name.clone(), obstacle, reports_reads: false });
         }
     }
     all
