@@ -61,4 +61,8 @@ fn a_misspelled_datacenter_is_reported_wherever_it_is_written() {
 
     check(&cluster, "config delete -kind=sameness-group -name=eu", 0, "deleted");
     eventually("the warning ends", LIMIT, || Ok(warnings(&cluster, MANAGEMENT) == found[1..])).unwrap();
+
+    // A policy takes no patterns, so this one applies nowhere.
+    node.put("/v1/acl/policy", &json!({"Name": "any", "Datacenters": ["dc*"]})).unwrap();
+    assert!(warnings(&cluster, MANAGEMENT)[0].contains("policy any"));
 }

@@ -78,7 +78,7 @@ impl FederationStatus {
                 continue;
             }
             for member in entry.as_sameness_group().iter().flat_map(|group| &group.members) {
-                tally.note(member, || ReferencePlace::SamenessGroup(entry.name.clone()));
+                tally.note_pattern(member, || ReferencePlace::SamenessGroup(entry.name.clone()));
             }
         }
         for grant in search.state.kv_grants() {
@@ -92,7 +92,7 @@ impl FederationStatus {
             // The restriction of a removed datacenter is worth keeping, for the day on which it is added again.
             tally.known.extend(self.datacenters.iter().map(|it| it.entry.name.as_str().to_lowercase()));
             for pattern in search.state.federation().restrictions().patterns() {
-                tally.note(pattern, || ReferencePlace::Restriction);
+                tally.note_pattern(pattern, || ReferencePlace::Restriction);
             }
         }
         self.unknown_datacenters = tally.unknown;
@@ -116,13 +116,20 @@ impl FederationStatus {
 
 impl ReferenceTally {
     fn note(&mut self, name: &str, place: impl FnOnce() -> ReferencePlace) {
-        let is_literal = !name.is_empty() && !name.contains(WILDCARD) && !name.contains("${");
+        let is_literal = !name.is_empty() && !name.contains("${");
         if !is_literal || self.known.contains(name) {
             return;
         }
         let name = name.to_lowercase();
         if !self.known.contains(&name) {
             self.unknown.entry(name).or_default().insert(place());
+        }
+    }
+
+    /// Notes a name from a place that also takes patterns. Anywhere else, an asterisk matches nothing.
+    fn note_pattern(&mut self, pattern: &str, place: impl FnOnce() -> ReferencePlace) {
+        if !pattern.contains(WILDCARD) {
+            self.note(pattern, place);
         }
     }
 
@@ -145,7 +152,7 @@ impl ReferenceTally {
         }
         for export in state.exported_services().iter().flat_map(|exports| &exports.0) {
             for consumer in &export.consumers {
-                self.note(consumer, || ReferencePlace::Export(export.service.clone()));
+                self.note_pattern(consumer, || ReferencePlace::Export(export.service.clone()));
             }
         }
     }
