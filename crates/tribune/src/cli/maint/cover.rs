@@ -23,7 +23,7 @@ pub(super) enum ServiceCover {
 
 /// Worst first. Clients that ask for `?passing` do not get an instance with a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum InstanceStanding {
+enum DrainStanding {
     Critical,
     Warning,
     Passing,
@@ -61,17 +61,17 @@ impl DrainTarget {
     }
 }
 
-fn best_standing(entries: &[&HealthEntry], is_ignored: impl Fn(&HealthCheck) -> bool) -> InstanceStanding {
+fn best_standing(entries: &[&HealthEntry], is_ignored: impl Fn(&HealthCheck) -> bool) -> DrainStanding {
     let of_check = |check: &HealthCheck| match check.status.as_str() {
-        "passing" => InstanceStanding::Passing,
-        "warning" => InstanceStanding::Warning,
-        _ => InstanceStanding::Critical,
+        "passing" => DrainStanding::Passing,
+        "warning" => DrainStanding::Warning,
+        _ => DrainStanding::Critical,
     };
     let of_entry = |entry: &&HealthEntry| {
         let checks = entry.checks.iter().filter(|check| !is_ignored(check));
-        checks.map(of_check).min().unwrap_or(InstanceStanding::Passing)
+        checks.map(of_check).min().unwrap_or(DrainStanding::Passing)
     };
-    entries.iter().map(of_entry).max().unwrap_or(InstanceStanding::Critical)
+    entries.iter().map(of_entry).max().unwrap_or(DrainStanding::Critical)
 }
 
 #[cfg(test)]
