@@ -1402,7 +1402,7 @@ components:
             type: object
             properties:
               Name: {type: string}
-              CountedSince: {type: string, description: "A time, or empty if it has not responded."}
+              CountedSince: {type: string, description: "A time, or empty if it is restricted or has not responded."}
               HasService: {type: boolean, description: Whether its catalog has the service now.}
               Gaps:
                 type: array
@@ -1555,8 +1555,8 @@ components:
         Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
         Object:
           type: string
-          enum: [token, policy, role, auth-method, binding-rule, acl-sharing, sameness-group, exported-services, restriction,
-                 key, prefix]
+          enum: [token, policy, role, auth-method, binding-rule, acl-sharing, sameness-group, exported-services,
+                 service-traffic, restriction, key, prefix]
         ObjectID: {type: string, description: "The ID of the ACL object; for a token, its accessor ID."}
         ObjectName: {type: string, description: "The name or description of the ACL object or setting, or what was purged."}
         Author:

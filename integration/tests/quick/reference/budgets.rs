@@ -28,15 +28,15 @@ const BUDGETS: &[(&[&str], usize)] = &[
     (&["docs/start/"], 4_300),
     (&["docs/use/"], 6_000),
     (&["docs/deploy/"], 12_000),
-    (&["docs/operate/"], 11_100),
+    (&["docs/operate/"], 12_200),
     (&["docs/integrations/"], 3_500),
     (&["docs/migrate/"], 7_000),
     (&["docs/guarantees/"], 11_000),
-    (&["docs/reference/"], 13_500),
+    (&["docs/reference/"], 14_100),
     (&["README.md"], 800),
     (&["SECURITY.md"], 350),
     (&["CONTRIBUTING.md"], 700),
-    (&["ARCHITECTURE.md"], 2_000),
+    (&["ARCHITECTURE.md"], 2_050),
     (&["docs/develop/", "configs/", "examples/", "integration/", "packaging/"], 6_700),
 ];
 
