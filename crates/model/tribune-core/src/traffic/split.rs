@@ -115,7 +115,8 @@ fn split_family(
     let mut candidates = candidates.to_vec();
     let mut has_address = false;
     for candidate in &mut candidates {
-        let (service, node) = (&candidate.instance.service.value, &candidate.instance.node.value);
+        let service = &candidate.instance.service.value;
+        let node = &candidate.instance.node.value;
         let addresses = [
             service.tagged_addresses.get(address_tag).map(|tagged| tagged.address.as_str()),
             Some(service.address.as_str()),

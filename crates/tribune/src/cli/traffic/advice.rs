@@ -42,7 +42,8 @@ pub(super) async fn find_mistakes(client: &Client, rules: &[TrafficRuleBody]) ->
     for rule in rules {
         for row in rule.rows() {
             let Some(excess) = row.describe_family_excess() else { continue };
-            let (tag, datacenter) = (row.label(), &rule.datacenter);
+            let tag = row.label();
+            let datacenter = &rule.datacenter;
             warnings.push(format!("Warning: in {datacenter}, {tag} {excess}. Give all tags the same families."));
         }
         let is_meant_for_others = runs_somewhere && rule.has_no_instances();
