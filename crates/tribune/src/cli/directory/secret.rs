@@ -24,6 +24,9 @@ const VARIABLE_PREFIX: &str = "TRIBUNE_SECRET_";
 /// The headers of checks that are exported. Any other may carry a credential.
 const PUBLIC_HEADERS: [&str; 4] = ["accept", "content-type", "host", "user-agent"];
 
+/// The length from which a segment of a check's path is a secret, unless it consists of words.
+const RANDOM_SEGMENT_BYTES_MIN: usize = 16;
+
 /// What a file defines, with the secrets that the datacenter has stored.
 pub(in crate::cli) struct MergedSecrets {
     /// The content to write.
@@ -134,6 +137,7 @@ fn secret_paths(definition: &Value) -> Vec<String> {
     let url = definition["HTTP"].as_str().unwrap_or_default();
     if [KEPT_SECRET, REFERENCE_START, MASK].iter().any(|mark| url.contains(mark))
         || SecretUrl::from(url).to_string() != url
+        || may_have_credential(url)
     {
         paths.push("HTTP".to_owned());
     }
@@ -146,6 +150,14 @@ fn secret_paths(definition: &Value) -> Vec<String> {
         }
     }
     paths
+}
+
+/// Returns whether a URL has a query, or a part of its path that looks random, as that of a webhook does.
+fn may_have_credential(url: &str) -> bool {
+    let is_word = |byte: u8| byte.is_ascii_lowercase() || b"-_.".contains(&byte);
+    let is_random = |segment: &str| segment.len() >= RANDOM_SEGMENT_BYTES_MIN && !segment.bytes().all(is_word);
+    // The first three parts are the scheme, nothing, and the host.
+    url.contains('?') || url.split('/').skip(3).any(is_random)
 }
 
 fn set_text(content: &mut ObjectContent, pointer: &str, text: &str) {
@@ -213,5 +225,16 @@ mod tests {
             assert!(supply(json!({"Token": token})).is_err(), "{token}");
         }
         assert!(supply(json!({"Name": "<secret:QUERY>"})).is_err());
+    }
+
+    #[test]
+    fn a_url_with_a_query_or_a_random_path_is_secret() {
+        let is_secret = |url| secret_paths(&serde_json::json!({"HTTP": url})).contains(&"HTTP".to_owned());
+        for url in ["http://db/health?code=x1", "https://db/ping/0f6a1c52-9d3e-4b7a-8c11-2f5e7d9a0b34"] {
+            assert!(is_secret(url), "{url}");
+        }
+        for url in ["http://database-1.internal.example:8080/v1/health", "http://db/actuator/readiness-and-liveness"] {
+            assert!(!is_secret(url), "{url}");
+        }
     }
 }

@@ -43,10 +43,12 @@ const SECRET_WORDS: [&str; 12] = [
 /// The folders whose keys are all secrets.
 const SECRET_FOLDERS: [&str; 5] = ["credentials", "passwords", "secret", "secrets", "tokens"];
 
-/// What marks a secret in a value: a private key, a URL with a password, a JWT, or a setting such as `password = x`.
+/// What marks a secret in a value: a private key, a URL with a password, a JWT, a setting such as `password = x`, or
+/// nothing but a UUID, as an ACL token is.
 static SECRET_VALUES: LazyLock<Result<RegexSet, regex::Error>> = LazyLock::new(|| {
     RegexSet::new([
         "PRIVATE KEY-----",
+        r"(?-u)^\s*[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:xdigit:]]{12}\s*$",
         r"(?-u)://[^/\s:@]*:[^/\s@$]+@",
         r"(?-u)eyJ[\w-]+\.eyJ[\w-]+\.",
         r#"(?i-u)(passw(or)?d|passphrase|secret|token|(api|access|secret)[_-]?key)["']?[ \t]*[:=][ \t]*["']?[\w+/!@#%]"#,
@@ -216,6 +218,7 @@ mod tests {
         for name in ["config/key", "pay/limit", "auth/token-ttl", "secretary/name"] {
             assert!(!check(name, "x"), "{name}");
         }
+        assert!(check("app/acl", "0f6a1c52-9d3e-4b7a-8c11-2f5e7d9a0b34\n"));
         assert!(check("tls/web", "-----BEGIN EC PRIVATE KEY-----"));
         for value in ["postgres://u:pw@db/x", r#"{"password": "pw"}"#, "A=1\nDB_PASSWORD=pw", "eyJhbGci.eyJzdWIi.c2ln"]
         {
