@@ -38,8 +38,8 @@ pub(super) struct MaintArguments {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
     /// ID of the service. Defaults to the whole node.
-    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
-    service: String,
+    #[arg(long, value_name = "ID")]
+    service: Option<String>,
     /// Name of the node, which may be any node in the catalog. Defaults to the agent's.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     node: Option<String>,
@@ -86,7 +86,7 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     arguments.format.require_text("without -enable and -disable")?;
     let reason = enable.then_some(arguments.reason.as_str());
     let (action, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
-    let service = arguments.service.as_str();
+    let service = arguments.service.as_deref().unwrap_or_default();
     if service.is_empty() {
         let failure = format!("Error {action} node maintenance");
         connection.send(&failure, async |client| client.set_node_maintenance(reason).await)?;
@@ -102,7 +102,13 @@ fn validate(arguments: &MaintArguments) -> anyhow::Result<()> {
     let MaintArguments { enable, disable, force, drain, timeout, .. } = *arguments;
     ensure!(!(enable && disable), "Only one of -enable or -disable may be provided");
     ensure!(enable || arguments.reason.is_empty(), "Reason may only be provided with -enable");
-    ensure!(enable || disable || arguments.service.is_empty(), "Service requires either -enable or -disable");
+    let service = arguments.service.as_deref();
+    ensure!(enable || disable || service.is_none_or(str::is_empty), "Service requires either -enable or -disable");
+    // An unset shell variable must not take the whole node. Plain maintenance accepts it, as Consul's does.
+    ensure!(
+        drain.is_none() || service != Some(""),
+        "-service is empty: name an instance, or omit it for the whole node"
+    );
     ensure!(arguments.node.is_some() || arguments.datacenter.is_none(), "Datacenter may only be provided with -node");
     ensure!(enable || drain.is_none(), "-drain may only be provided with -enable");
     ensure!(drain.is_some() || (!force && timeout.is_none()), "-force and -timeout may only be provided with -drain");
@@ -118,7 +124,7 @@ fn change_through_servers(arguments: &MaintArguments, node: &str) -> CommandResu
     if !enable && !disable {
         bail!("Node requires either -enable or -disable");
     }
-    let service_id = Some(arguments.service.as_str()).filter(|id| !id.is_empty());
+    let service_id = arguments.service.as_deref().filter(|id| !id.is_empty());
     let change = MaintenanceParameters { node, service_id, enable, reason: &arguments.reason };
     let (action, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let send = async |client: Client| client.set_maintenance(change, arguments.datacenter.as_deref()).await;

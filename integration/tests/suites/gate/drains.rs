@@ -76,6 +76,7 @@ fn served(agent: &Agent) -> Result<usize> {
 fn refuse_bad_flags(agent: &Agent) -> Result<()> {
     for (arguments, text) in [
         ("maint -disable -drain=5s", "-drain may only be provided with -enable"),
+        ("maint -enable -service= -drain=5s", "-service is empty"),
         ("maint -enable -force", "may only be provided with -drain"),
         ("maint -enable -drain=5", "with a unit"),
         ("maint -enable -drain=-1s", "positive duration"),

@@ -78,7 +78,7 @@ pub(super) fn run(arguments: &MaintArguments, pause: Duration) -> CommandResult 
                 read.map_err(|error| request_failed(failure, &error))?
             }
         };
-        let target = DrainTarget { node, id: Some(arguments.service.clone()).filter(|id| !id.is_empty()) };
+        let target = DrainTarget { node, id: arguments.service.clone() };
         let drain =
             InstanceDrain { arguments, client, target, timeout: limit, state: Cell::new(DrainState::Unchanged) };
         drain.run_to_end(pause).await.map_err(|error| anyhow!("{error:#}\n{}", drain.describe_state()))?;
