@@ -177,7 +177,10 @@ impl ApiSite {
     pub(in crate::cli) fn advise_on_denial(&self) -> &'static str {
         match self.reach {
             SiteReach::Local => "",
-            _ => "; another datacenter needs a global token, so use one or leave it out with -datacenter",
+            _ => {
+                "; another datacenter needs a global token and cannot be changed from a restricted one, so use such a \
+                 token in a trusted datacenter, or leave it out with -datacenter"
+            }
         }
     }
 
