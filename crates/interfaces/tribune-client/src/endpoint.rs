@@ -24,6 +24,10 @@ use crate::tls_config;
 /// Maximum retained size of an error response body: enough for any message without flooding a log.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
+/// How long an idle HTTP/1 connection is reused. Concurrent requests leave spare connections in the pool, which an
+/// agent closes after 10 seconds without a first request. A write that crossed that would have an unknown outcome.
+const PLAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Messages of a 500 response that mean the agent had no leader or server to forward to, so nothing was applied.
 const UNAVAILABLE_TEXTS: [&str; 5] =
     [NO_CLUSTER_LEADER, NO_KNOWN_SERVERS, NOT_READY, REMOTE_DC_UNREACHABLE, NO_PATH_TO_DATACENTER];
@@ -370,7 +374,7 @@ fn client_builder(address: &AgentAddress, tls: &ClientTls) -> Result<(Url, reqwe
 /// Returns a builder for plaintext connections, which does not need the system trust store.
 fn without_tls() -> Result<reqwest::ClientBuilder, Error> {
     let config = tls_config::builder()?.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
-    Ok(reqwest::Client::builder().tls_backend_preconfigured(config))
+    Ok(reqwest::Client::builder().tls_backend_preconfigured(config).pool_idle_timeout(PLAIN_IDLE_TIMEOUT))
 }
 
 fn with_tls(url: &Url, tls: &ClientTls) -> Result<(Url, reqwest::ClientBuilder), Error> {

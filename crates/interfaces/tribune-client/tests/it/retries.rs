@@ -1,7 +1,9 @@
 //! Retry behavior of reads and writes.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use axum::extract::ConnectInfo;
 use bytes::Bytes;
 use tribune_client::agent::ServiceDefinition;
 use tribune_client::circuit_breaker::BreakerThresholds;
@@ -124,4 +126,21 @@ async fn a_slow_agent_is_awaited_while_it_responds_to_pings() {
         Client::in_process(agent, config).unwrap().query(&catalog::services()).await.is_ok()
     };
     assert_eq!(tokio::join!(succeeds(true), succeeds(false)), (true, false));
+}
+
+#[tokio::test]
+async fn a_connection_is_not_reused_when_an_agent_may_be_closing_it() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string().parse().unwrap();
+    let echo_peer = async |ConnectInfo(peer): ConnectInfo<SocketAddr>| format!("[\"{peer}\"]");
+    let service = axum::Router::new().fallback(echo_peer).into_make_service_with_connect_info::<SocketAddr>();
+    let server = tokio::spawn(axum::serve(listener, service).into_future());
+    let client = client(&[&address]);
+    let first = client.query(&catalog::datacenters()).await.unwrap().value;
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(9)).await;
+    tokio::time::resume();
+    assert_ne!(client.query(&catalog::datacenters()).await.unwrap().value, first);
+    server.abort();
 }
