@@ -16,17 +16,15 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::routing::get;
 use crate::server_context::ServerContext;
 
-const ROUTE: &str = "/v1/tribune/traffic";
-
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route(ROUTE, get(list_rules))
+    Router::new().route("/v1/tribune/traffic", get(list_rules))
 }
 
 /// Lists all rules, or with `?service` at most one.
 async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {
     let service = read.query.get_non_empty("service").map(str::to_owned);
     // With the service as its subject, the request would count as a lookup by one of its clients.
-    let mut query = CacheableQuery::new(ROUTE, service.as_deref().unwrap_or_default(), Topic::Traffic);
+    let mut query = CacheableQuery::new("/v1/tribune/traffic", service.as_deref().unwrap_or_default(), Topic::Traffic);
     let mut instances = Topic::Catalog;
     if let Some(name) = &service {
         query = query.needing(Resource::Service, name, Access::Read);
