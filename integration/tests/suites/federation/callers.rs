@@ -131,6 +131,8 @@ fn a_restricted_datacenter_neither_learns_nor_hides_callers() {
     wait("register", || fra.register("shared", "10.0.0.1"));
     wait("export", || fra.run("services export -name=shared -consumer-peers=partner").map(drop));
     wait("the partner looks up", || partner.resolves("shared.service.fra", &["10.0.0.1"]));
+    // The read of a service that was cached in advance is reported with the next call, which a change brings about.
+    wait("change it", || fra.register("shared", "10.0.0.2"));
     wait("its read is listed", || contains(&fra.run("callers shared")?, &["(some host)"]));
 }
 
@@ -148,6 +150,8 @@ fn random_names_in_one_datacenter_leave_the_services_of_another_complete() {
     wait("a name that is nowhere has a gap", || is_incomplete(&fra, "gone", &["ams has dropped lookups", "-since"]));
 
     wait("look up", || ams.resolves("web.service.fra", &["10.0.0.1"]));
+    // As above, a change makes the other datacenter report at once.
+    wait("change it", || fra.register("web", "10.0.0.3"));
     wait("the read is listed", || contains(&fra.run("callers web")?, &["(some host)", "600 seconds"]));
     wait("execute the query", || ams.resolves("db.query.fra", &["10.0.0.2"]));
     wait("its host is listed", || contains(&fra.run("callers db")?, &[&federation.dc(1).name(0), "DNS query"]));
