@@ -347,6 +347,7 @@ mod tests {
             auth_method: None,
             created: Timestamp(0),
             expires,
+            origin: Default::default(),
         })
     }
 

@@ -11,6 +11,7 @@ mod auth_method;
 mod batch;
 mod bind_name;
 mod change;
+mod credential_origin;
 mod delegation;
 mod grants;
 mod host;
@@ -31,6 +32,7 @@ pub use auth_method::{AuthMethod, BindType, BindingRule, TokenLocality};
 pub use batch::{AclBatch, AclCheckpoint, AclCursor, AclJournalEntry};
 pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
+pub use credential_origin::{ANCESTORS_MAX, CredentialOrigin, Person};
 pub use delegation::DelegatedRules;
 pub(crate) use delegation::{CatalogRules, DelegatedToken, DelegationBasis};
 pub use grants::{

@@ -110,6 +110,7 @@ fn token_for_dns(secret: &TokenSecret, is_primary: bool, now: Timestamp) -> AclO
         auth_method: None,
         created: now,
         expires: None,
+        origin: Default::default(),
     })
 }
 
@@ -122,6 +123,7 @@ fn auth_method() -> AclObject {
         token_ttl: TOKEN_TTL,
         token_locality: None,
         config: "{}".to_owned(),
+        origin: Default::default(),
     })
 }
 

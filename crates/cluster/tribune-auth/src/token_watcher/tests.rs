@@ -161,6 +161,7 @@ fn token_with(accessor: AclId, secret: TokenSecret, policies: &[u32], roles: &[u
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     })
 }
 

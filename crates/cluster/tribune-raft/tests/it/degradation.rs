@@ -62,6 +62,7 @@ fn put_token(rules: &[Rule]) -> Command {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     };
     let put = vec![AclObject::Policy(policy), AclObject::Token(token)];
     Command::Acl(Box::new(AclChange::Copy { put, removed: Vec::new() }))

@@ -39,6 +39,7 @@ fn token() -> AclObject {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     })
 }
 

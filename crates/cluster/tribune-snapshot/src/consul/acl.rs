@@ -57,6 +57,7 @@ fn read_token(fields: RecordFields<'_>) -> Result<AclToken, RecordError> {
         auth_method: Some(fields.string::<SmolStr>("AuthMethod")?).filter(|name| !name.is_empty()),
         created: fields.time("CreateTime")?.unwrap_or_default(),
         expires: fields.time("ExpirationTime")?,
+        origin: Default::default(),
     })
 }
 
@@ -118,6 +119,7 @@ fn read_auth_method(fields: RecordFields<'_>) -> Result<AuthMethod, RecordError>
         token_ttl: fields.duration("MaxTokenTTL")?,
         token_locality: [TokenLocality::Local, TokenLocality::Global].into_iter().find(|it| it.as_str() == locality),
         config: config.to_string(),
+        origin: Default::default(),
     })
 }
 

@@ -418,6 +418,7 @@ fn an_export_reports_invitations_and_hashed_tokens() {
         expires: Timestamp(1),
         is_revoked: false,
         replaces: Default::default(),
+        origin: Default::default(),
     };
     let mut state = State::default();
     for (index, object) in [(1, AclObject::Token(token)), (2, AclObject::Invitation(invitation))] {

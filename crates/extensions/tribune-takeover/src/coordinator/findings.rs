@@ -342,6 +342,7 @@ mod tests {
                 auth_method: None,
                 created: Timestamp(0),
                 expires: None,
+                origin: Default::default(),
             };
             let change = AclChange::Copy { put: vec![AclObject::Token(token)], removed: Vec::new() };
             let mut state = State::default();

@@ -356,6 +356,7 @@ impl Matrix {
             auth_method: None,
             created: Timestamp(0),
             expires,
+            origin: Default::default(),
         };
         for object in [AclObject::Policy(policy), AclObject::Token(token)] {
             self.change(AclChange::Put { object, is_new: true }).await;

@@ -41,6 +41,7 @@ pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     };
     for object in [AclObject::Policy(policy), AclObject::Token(token)] {
         let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));

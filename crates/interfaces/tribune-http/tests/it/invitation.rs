@@ -46,6 +46,7 @@ async fn put_hashed_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     };
     let change = Command::Acl(Box::new(AclChange::Put { object: AclObject::Token(token), is_new: true }));
     node.replica.propose(&Authority::Unrestricted, change).await.unwrap();

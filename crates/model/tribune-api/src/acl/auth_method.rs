@@ -101,6 +101,7 @@ impl AuthMethodBody {
             token_ttl: self.token_ttl.unwrap_or_default(),
             token_locality,
             config: self.config.to_string(),
+            origin: Default::default(),
         };
         Ok((method, config))
     }

@@ -158,6 +158,7 @@ mod tests {
             token_ttl: std::time::Duration::ZERO,
             token_locality: None,
             config: r#"{"ClaimMappings":{"name":"user"},"JWTValidationPubKeys":["k"]}"#.to_owned(),
+            origin: Default::default(),
         };
         let change = AclChange::Put { object: AclObject::AuthMethod(method), is_new: true };
         state.apply(Index(1), &Command::Acl(Box::new(change)));

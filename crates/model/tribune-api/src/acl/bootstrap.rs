@@ -63,6 +63,7 @@ pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> 
         auth_method: None,
         created: now,
         expires: None,
+        origin: Default::default(),
     }
 }
 

@@ -44,6 +44,7 @@ pub fn anonymous_token(now: Timestamp) -> AclToken {
         auth_method: None,
         created: now,
         expires: None,
+        origin: Default::default(),
     }
 }
 

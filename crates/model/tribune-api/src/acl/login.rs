@@ -60,6 +60,7 @@ impl LoginBody {
             auth_method: Some(method.name.clone()),
             created: now,
             expires: (!method.token_ttl.is_zero()).then(|| now.saturating_add(method.token_ttl)),
+            origin: Default::default(),
         })
     }
 }

@@ -158,6 +158,7 @@ impl TokenBody {
             auth_method: None,
             created: now,
             expires,
+            origin: Default::default(),
         })
     }
 

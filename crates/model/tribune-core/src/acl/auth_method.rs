@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::credential_origin::CredentialOrigin;
 use super::object::AclId;
 
 /// A method of exchanging an external credential for a token.
@@ -24,6 +25,9 @@ pub struct AuthMethod {
     pub token_locality: Option<TokenLocality>,
     /// JSON configuration that defines the accepted credentials. The schema depends on `kind`.
     pub config: String,
+    /// Who made it.
+    #[serde(default, skip_serializing_if = "CredentialOrigin::is_unknown")]
+    pub origin: CredentialOrigin,
 }
 
 /// The scope in which a token is valid.

@@ -116,6 +116,7 @@ impl EnrolledHost {
             auth_method: None,
             created: now,
             expires: None,
+            origin: Default::default(),
         }
     }
 }

@@ -61,6 +61,7 @@ impl HostOperator {
             auth_method: None,
             created: Timestamp(0),
             expires: None,
+            origin: Default::default(),
         };
         Self { token: Versioned { value: AclObject::Token(token), created: Index(0), modified: Index(0) }, policy }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::credential_origin::CredentialOrigin;
 use super::host::HostCredential;
 use super::object::AclId;
 use super::stored_secret::SecretHash;
@@ -61,6 +62,9 @@ pub struct Invitation {
     pub is_revoked: bool,
     /// The node name that it may take from its holder, or a prefix followed by `*`. Empty if there is none.
     pub replaces: SmolStr,
+    /// Who made it.
+    #[serde(default, skip_serializing_if = "CredentialOrigin::is_unknown")]
+    pub origin: CredentialOrigin,
 }
 
 /// Whether an invitation can still be used, or why not.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::auth_method::{AuthMethod, BindingRule};
+use super::credential_origin::{CredentialOrigin, Person};
 use super::grants::{Grants, counts_in};
 use super::invitation::Invitation;
 use super::rule::Rule;
@@ -201,6 +202,17 @@ pub struct AclToken {
     pub created: Timestamp,
     /// The expiration time, from which the token is treated as unknown.
     pub expires: Option<Timestamp>,
+    /// Who made it.
+    #[serde(default, skip_serializing_if = "CredentialOrigin::is_unknown")]
+    pub origin: CredentialOrigin,
+}
+
+impl AclToken {
+    /// Returns the person who signed in for this token, or from whose login it descends. Only the token of the login
+    /// itself has an [`auth_method`](Self::auth_method).
+    pub fn person(&self) -> Option<&Person> {
+        self.origin.person.as_ref()
+    }
 }
 
 /// Permits a datacenter to replicate ACLs, and makes it a trusted member of the federation.
@@ -218,12 +230,22 @@ pub struct DatacenterAdmission {
     /// The version of the restriction that it was admitted under, or 0. Admissions and restrictions spread separately,
     /// so it counts as restricted in a datacenter that does not have that version yet.
     pub restriction_version: u64,
+    /// Who made the invitation that it has used.
+    #[serde(default, skip_serializing_if = "CredentialOrigin::is_unknown")]
+    pub origin: CredentialOrigin,
 }
 
 impl DatacenterAdmission {
     /// Creates the admission of a datacenter that shares a CA with the others.
     pub fn new(datacenter: DatacenterName, token: Option<AclId>) -> Self {
-        Self { datacenter, token, authorities: Vec::new(), has_shared_ca: false, restriction_version: 0 }
+        Self {
+            datacenter,
+            token,
+            authorities: Vec::new(),
+            has_shared_ca: false,
+            restriction_version: 0,
+            origin: CredentialOrigin::default(),
+        }
     }
 
     /// Creates the admission of a datacenter that has its own CA.

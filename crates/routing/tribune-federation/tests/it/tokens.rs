@@ -82,6 +82,7 @@ pub(crate) fn put_reader(store: &FakeStore, number: u32, secret: &str, datacente
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     };
     change(store, vec![AclObject::Policy(policy), AclObject::Token(token)], Vec::new());
 }

@@ -60,6 +60,7 @@ fn token(number: u32, secret: &str, policy: &AclId) -> AclToken {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     }
 }
 

@@ -60,15 +60,26 @@ impl<F: FnMut(&[u8])> AclFieldWalk<F> {
     }
 
     fn token(&mut self, token: &AclToken) {
-        let AclToken { accessor, secret, description, roles, grants, is_local: _, auth_method, created, expires } =
-            token;
+        let AclToken {
+            accessor,
+            secret,
+            description,
+            roles,
+            grants,
+            is_local: _,
+            auth_method,
+            created,
+            expires,
+            origin: _,
+        } = token;
         self.text("token").text(accessor.as_str()).bytes(secret.hash().as_bytes()).text(description);
         self.ids(roles).names(auth_method.as_slice()).number(created.0).grants(grants);
         self.number(u64::from(expires.is_some())).number(expires.map_or(0, |expires| expires.0));
     }
 
     fn admission(&mut self, admission: &DatacenterAdmission) {
-        let DatacenterAdmission { datacenter, token, authorities, has_shared_ca, restriction_version } = admission;
+        let DatacenterAdmission { datacenter, token, authorities, has_shared_ca, restriction_version, origin: _ } =
+            admission;
         self.text("admission").text(datacenter.as_str()).ids(token.as_slice()).number(*restriction_version);
         self.number(u64::from(*has_shared_ca)).number(authorities.len() as u64);
         for certificate in authorities {

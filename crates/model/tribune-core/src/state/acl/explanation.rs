@@ -196,6 +196,7 @@ mod tests {
             auth_method: None,
             created: Timestamp(0),
             expires: None,
+            origin: Default::default(),
         };
 
         let mut table = AclTable::default();

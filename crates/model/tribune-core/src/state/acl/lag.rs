@@ -203,6 +203,7 @@ impl AclTable {
                     auth_method: None,
                     created: Timestamp(0),
                     expires: None,
+                    origin: Default::default(),
                 };
                 // The sender could otherwise multiply the work by repeating a link.
                 for links in [&mut token.roles, &mut token.grants.policies] {

@@ -108,6 +108,7 @@ pub(super) fn token(number: u32, policy: u32) -> AclToken {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     }
 }
 

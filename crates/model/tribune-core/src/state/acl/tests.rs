@@ -33,6 +33,7 @@ fn token(number: u32, secret: &str, policies: &[u32]) -> AclToken {
         auth_method: None,
         created: Timestamp(0),
         expires: None,
+        origin: Default::default(),
     }
 }
 
@@ -173,6 +174,7 @@ fn auth_method_delete_cascades_to_rules_and_tokens() {
         token_ttl: Duration::ZERO,
         token_locality: None,
         config: "{}".into(),
+        origin: Default::default(),
     };
 
     let rule = BindingRule {

@@ -60,5 +60,6 @@ fn invitation_for(enrollment: &Enrollment) -> Invitation {
         expires: Timestamp(u64::MAX),
         is_revoked: false,
         replaces: Default::default(),
+        origin: Default::default(),
     }
 }

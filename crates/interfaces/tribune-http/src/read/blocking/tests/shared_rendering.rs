@@ -37,6 +37,7 @@ pub(super) async fn put_tokens(dc: &DatacenterContext, rule_sets: Vec<Vec<Rule>>
             auth_method: None,
             created: Timestamp(0),
             expires: None,
+            origin: Default::default(),
         }));
         let name = format!("policy-{number}").into();
         let (description, text, datacenters) = Default::default();

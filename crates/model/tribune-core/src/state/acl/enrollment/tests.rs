@@ -38,6 +38,7 @@ impl Inviter {
             expires: EXPIRES,
             is_revoked: false,
             replaces: SmolStr::default(),
+            origin: Default::default(),
         };
         self.change(AclChange::Put { object: AclObject::Invitation(invitation), is_new: true })
     }
