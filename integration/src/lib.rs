@@ -24,6 +24,7 @@ mod memory_limit;
 pub mod nacos;
 mod namespace;
 mod node;
+pub mod oidc_provider;
 mod pki;
 mod preload;
 mod program;

@@ -32,6 +32,7 @@ mod history;
 mod leases;
 mod metrics;
 mod nacos;
+mod oidc;
 mod orchestration;
 mod outages;
 mod proxies;

@@ -22,6 +22,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a request to a server that has a certificate from `authorities`, or from the host's CAs if that is empty.
 pub(crate) async fn guarded_request(method: Method, url: &str, authorities: &str) -> Result<RequestBuilder, String> {
+    guarded_request_within(method, url, authorities, REQUEST_TIMEOUT).await
+}
+
+/// Like [`guarded_request`], with another timeout.
+pub(crate) async fn guarded_request_within(
+    method: Method,
+    url: &str,
+    authorities: &str,
+    timeout: Duration,
+) -> Result<RequestBuilder, String> {
     let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a valid URL: {error}"))?;
     let is_encrypted = match parsed.scheme() {
         "https" => true,
@@ -34,10 +44,8 @@ pub(crate) async fn guarded_request(method: Method, url: &str, authorities: &str
     let is_proxied = proxies.proxy_for(parsed.as_str()).is_some();
     let looks_up_proxy = is_proxied && proxies.needs_lookup(parsed.as_str());
     let lookup_time = if looks_up_proxy { NAME_LOOKUP_TIMEOUT } else { Duration::ZERO };
-    let mut client = Client::builder()
-        .redirect(redirect::Policy::none())
-        .proxy(proxies.into())
-        .timeout(REQUEST_TIMEOUT + lookup_time);
+    let mut client =
+        Client::builder().redirect(redirect::Policy::none()).proxy(proxies.into()).timeout(timeout + lookup_time);
     // A host behind a proxy often cannot resolve outside names. No metadata service speaks TLS.
     let leaves_name_to_proxy = is_proxied && is_encrypted && parsed.domain().is_some();
     if !leaves_name_to_proxy {
@@ -123,8 +131,8 @@ fn trusted_certificates(authorities: &str) -> Result<TrustedCertificates, String
 }
 
 /// Formats an error with its chain of causes, which hold the details.
-fn error_chain(error: &reqwest::Error) -> String {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 

@@ -10,6 +10,7 @@ mod login;
 mod policy;
 mod refusals;
 mod role;
+mod sign_in;
 mod templated_policy;
 mod token;
 
@@ -20,6 +21,10 @@ pub use tribune_api::acl::{
     AclExplainRequest, AclExplanation, AclLink, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
     ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
+};
+pub use tribune_api::acl::{
+    AuthUrlRequest, DevicePoll, DevicePollRequest, DeviceSignIn, DeviceSignInRequest, OidcCallbackRequest,
+    SignInMethod, SignInMethods,
 };
 
 pub use binding_rule::binding_rules_of;

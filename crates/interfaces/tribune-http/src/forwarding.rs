@@ -19,7 +19,7 @@ use crate::server_context::ServerContext;
 
 /// Marks a request that was forwarded to the primary datacenter. Prevents a loop between two datacenters that each
 /// consider the other the primary. It is a query parameter because gateways strip internal headers.
-const FOR_PRIMARY: &str = "for-primary";
+pub(crate) const FOR_PRIMARY: &str = "for-primary";
 
 /// Makes a server respond from its own data without querying other servers.
 const LOCAL_ONLY: &str = "local-only";
@@ -35,7 +35,7 @@ const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(8);
 pub(crate) const INTERACTIVE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Prefix of errors from forwarded calls.
-const CALL_FAILED: &str = "rpc error making call: ";
+pub(crate) const CALL_FAILED: &str = "rpc error making call: ";
 
 impl Authorized<ServerContext> {
     /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as

@@ -12,10 +12,12 @@ mod grants;
 mod jwt;
 mod login;
 mod method_config;
+mod oidc;
 mod policy;
 mod refusals;
 mod role;
 mod rules;
+mod sign_in;
 mod template;
 mod token;
 
@@ -41,12 +43,17 @@ pub use entries::{
 };
 pub use explain::{ExplainRequest, RightsChangeJson};
 pub use jwt::{InvalidClaims, JwtConfig};
-pub use login::LoginBody;
-pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD};
+pub use login::{LoginBody, VerifiedLogin};
+pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD, METHOD_SECRETS, MethodSecret};
+pub use oidc::OidcConfig;
 pub use policy::{POLICY_RULES_BYTES_MAX, PolicyBody, PolicyJson, PolicyListEntryJson, refuse_policy_delete};
 pub use refusals::{RefusalBody, RefusalsBody};
 pub use role::{RoleBody, RoleJson};
 pub use rules::{InvalidRules, lint_rules, parse_rules};
+pub use sign_in::{
+    AuthUrlRequest, AuthUrlResponse, DevicePoll, DevicePollRequest, DeviceSignIn, DeviceSignInRequest,
+    OidcCallbackRequest, SignInMethod, SignInMethods,
+};
 pub use template::preview_template;
 pub use token::{ExpandedTokenJson, NewTokenIds, TokenBody, TokenFilter, TokenJson, refuse_token_delete};
 

@@ -21,6 +21,7 @@ mod jwt;
 mod kubernetes;
 mod login;
 mod object;
+mod oidc;
 mod permission;
 mod refusal;
 mod replication;
@@ -53,6 +54,7 @@ pub use object::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT,
     GLOBAL_READ_ONLY, InvalidAclId, TokenSecret,
 };
+pub use oidc::{OIDC_METHOD, OidcClient, is_listed_redirect};
 pub(crate) use permission::UnnamedCaller;
 pub use permission::{Access, Permission, PermissionDenied};
 pub use refusal::RefusalCount;

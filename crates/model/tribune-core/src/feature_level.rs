@@ -12,6 +12,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::acl::{AclChange, AclObject};
 use crate::command::Command;
 use crate::config_entry::ConfigKind;
 
@@ -31,8 +32,11 @@ impl FeatureLevel {
     /// Configuration entries of the kind `service-traffic`.
     pub const TRAFFIC_RULES: Self = Self(5);
 
+    /// Auth methods of the type `oidc`. An older server would show their client secret to every reader of ACLs.
+    pub const PEOPLE: Self = Self(6);
+
     /// The level of this build.
-    pub const CURRENT: Self = Self::TRAFFIC_RULES;
+    pub const CURRENT: Self = Self::PEOPLE;
 
     /// A level for tests, in place of that of a later version. This build neither advertises nor decodes it.
     #[doc(hidden)]
@@ -98,6 +102,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::Config(change) if change.kind() == ConfigKind::ServiceTraffic => FeatureLevel::TRAFFIC_RULES,
+            Self::Acl(change) if stores_oidc_method(change) => FeatureLevel::PEOPLE,
             Self::Register(_)
             | Self::Deregister(_)
             | Self::Degrade(_)
@@ -121,6 +126,10 @@ impl Command {
             Self::RaiseFeatureLevel(level) => *level,
         }
     }
+}
+
+fn stores_oidc_method(change: &AclChange) -> bool {
+    matches!(change, AclChange::Put { object: AclObject::AuthMethod(method), .. } if method.is_oidc())
 }
 
 #[cfg(test)]
@@ -173,6 +182,6 @@ mod tests {
     #[test]
     fn newer_level_is_rejected_with_a_reason() {
         let error = FeatureLevel::try_from(FeatureLevel::UNRELEASED.0).unwrap_err().to_string();
-        assert_eq!(error, "feature level 6 is in use, but this version supports only up to level 5");
+        assert_eq!(error, "feature level 7 is in use, but this version supports only up to level 6");
     }
 }

@@ -6,7 +6,7 @@ use smol_str::SmolStr;
 use tribune_api::acl::{AuthMethodConfig, builtin_policies, parse_rules};
 use tribune_core::acl::{
     AclId, AclObject, AclPolicy, AclRole, AclToken, AuthMethod, BindType, BindingRule, GLOBAL_MANAGEMENT, Grants,
-    NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, TokenLocality, TokenSecret,
+    NodeIdentity, OIDC_METHOD, PolicyTemplate, ServiceIdentity, TemplatedPolicy, TokenLocality, TokenSecret,
 };
 use tribune_core::state::AclTable;
 
@@ -105,8 +105,12 @@ fn read_policy(fields: RecordFields<'_>) -> Result<AclPolicy, RecordError> {
 fn read_auth_method(fields: RecordFields<'_>) -> Result<AuthMethod, RecordError> {
     let kind: SmolStr = fields.string("Type")?;
     let config = fields.get("Config").to_json();
+    // Only Consul Enterprise has this type, with other rules for redirects and for the lifetime of tokens.
+    if kind == OIDC_METHOD {
+        return Err(RecordError::Unsupported("create those of type oidc again with `tribune acl auth-method create`"));
+    }
     if !AuthMethodConfig::TYPES.contains(&kind.as_str()) {
-        return Err(RecordError::Unsupported("Tribune has only the types jwt and kubernetes"));
+        return Err(RecordError::Unsupported("Tribune has only the types jwt, kubernetes and oidc"));
     }
 
     AuthMethodConfig::decode(&kind, &config).map_err(RecordError::Rejected)?;

@@ -9,7 +9,7 @@ use std::io::Read;
 use flate2::Compression;
 use tribune_api::conversion_report::ConversionOutcome::{Converted, Skipped};
 use tribune_api::conversion_report::{ConversionReport, LOCK_DELAYS};
-use tribune_core::acl::{AclId, AclObject, AclToken, TokenSecret};
+use tribune_core::acl::{AclId, AclObject, AclToken, AuthMethod, TokenSecret};
 use tribune_core::state::{AclTable, SnapshotRecord};
 use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
@@ -270,6 +270,13 @@ impl StateWriter {
             },
             AclObject::Policy(policy) => (record_type::POLICY, acl::write_policy(policy)),
             AclObject::Role(role) => (record_type::ROLE, acl::write_role(role, table)),
+            // Their tokens are kept until they expire, because the operator may be using one.
+            AclObject::AuthMethod(method) if method.is_oidc() => {
+                return self.report.note(kind, Skipped, "only Consul Enterprise has the type oidc", &method.name);
+            }
+            AclObject::BindingRule(rule) if table.auth_method(&rule.auth_method).is_some_and(AuthMethod::is_oidc) => {
+                return self.report.note(kind, Skipped, "their auth method is not exported", rule.id.as_str());
+            }
             AclObject::AuthMethod(method) => (record_type::AUTH_METHOD, acl::write_auth_method(method)),
             AclObject::BindingRule(rule) => (record_type::BINDING_RULE, acl::write_binding_rule(rule)),
             AclObject::Admission(_) => return,

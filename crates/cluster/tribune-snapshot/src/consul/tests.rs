@@ -431,6 +431,27 @@ fn an_export_reports_invitations_and_hashed_tokens() {
 }
 
 #[test]
+fn an_oidc_method_stays_out_of_archives_in_both_directions() {
+    let mut state = State::default();
+    let (imported, _) = import(ARCHIVE).unwrap();
+    let objects = imported.acl().auth_methods().chain(imported.acl().binding_rules());
+    for (index, stored) in (1..).zip(objects) {
+        let mut object = stored.value.clone();
+        if let AclObject::AuthMethod(method) = &mut object {
+            method.kind = "oidc".into();
+        }
+        state.apply(Index(index), &Command::Acl(Box::new(AclChange::Put { object, is_new: true })));
+    }
+    let export = export_archive(&state, "dc1", &ForeignRecords::default(), Timestamp(0)).unwrap();
+    let losses: Vec<_> = export.report.losses().map(|row| row.kind.as_str()).collect();
+    assert_eq!(losses, ["Auth methods", "Binding rules"]);
+    assert_eq!(import(&export.archive).unwrap().0.acl().auth_methods().count(), 0);
+
+    let (_, report) = import(&from_json(&[(27, json!({"Name": "company", "Type": "oidc"}))])).unwrap();
+    assert_eq!(summary(&report), ["1 Auth methods Skipped"]);
+}
+
+#[test]
 fn an_export_raises_the_indexes_of_newer_versions_but_no_counter() {
     let known = ["peer.~:service.gone", "peer.~:nodes", "service_kind.typical", "a-future-table"];
     let counters = [BOOTSTRAP_INDEX, "connect-ca-builtin-serial"];

@@ -12,10 +12,12 @@ mod explain;
 mod expulsion;
 mod invitation;
 mod login;
+mod login_limiter;
 mod policy;
 mod primary_secrets;
 mod refusals;
 mod role;
+mod sign_in;
 mod template;
 mod token;
 

@@ -255,6 +255,7 @@ const OPERATORS: &[Row] = &[
 
 const ACCESS: &[Row] = &[
     ("GET /v1/acl/replication", "", "", Open),
+    ("GET /v1/tribune/sign-in/methods", "", "", Open),
     ("POST /v1/internal/acl/authorize", "[]", "", Same),
     ("GET /v1/tribune/acl/refusals", "", "acl: r", Refused),
     ("GET /v1/tribune/hosts", "", "acl: r", Refused),
@@ -301,11 +302,15 @@ const ACCESS: &[Row] = &[
     ("POST /v1/acl/templated-policy/preview/builtin/dns", "{}", "acl: r", Refused),
 ];
 
-/// Routes that read the caller's token or create one. They are tested in `acl.rs`.
-const ABOUT_THE_TOKEN: [(&str, &str); 4] = [
+/// Routes that read the caller's token or create one. They are tested in `acl.rs`, or with a provider.
+const ABOUT_THE_TOKEN: [(&str, &str); 8] = [
     ("PUT", "/v1/acl/bootstrap"),
     ("POST", "/v1/acl/login"),
     ("POST", "/v1/acl/logout"),
+    ("POST", "/v1/acl/oidc/auth-url"),
+    ("POST", "/v1/acl/oidc/callback"),
+    ("POST", "/v1/tribune/sign-in/device"),
+    ("POST", "/v1/tribune/sign-in/device/poll"),
     ("GET", "/v1/acl/token/self"),
 ];
 

@@ -7,6 +7,7 @@ use tribune_core::Versioned;
 use tribune_core::acl::{AclObject, AuthMethod, TokenLocality};
 
 use super::method_config::{AuthMethodConfig, redacted_config, restore_redacted};
+use super::oidc::{PERSON_TOKEN_TTL_DEFAULT, PERSON_TOKEN_TTL_MAX};
 use super::{AuthMethodEntry, NAME_CHARS, decode_acl_body};
 use crate::decode::ObjectDecoder;
 use crate::duration::GoDuration;
@@ -93,7 +94,7 @@ impl AuthMethodBody {
 
         restore_redacted(&mut self.config, old).map_err(|reason| invalid(&reason))?;
         let config = AuthMethodConfig::decode(kind, &self.config).map_err(|reason| invalid(&reason))?;
-        let method = AuthMethod {
+        let mut method = AuthMethod {
             name: name.into(),
             kind: kind.into(),
             display_name: self.display_name,
@@ -103,8 +104,25 @@ impl AuthMethodBody {
             config: self.config.to_string(),
             origin: Default::default(),
         };
+        if method.is_oidc() {
+            settle_tokens_of_people(&mut method)?;
+        }
         Ok((method, config))
     }
+}
+
+/// Makes the tokens of people short-lived, and by default global. The defaults are stored, so that a read shows them.
+fn settle_tokens_of_people(method: &mut AuthMethod) -> Result<(), ApiError> {
+    if method.token_ttl > PERSON_TOKEN_TTL_MAX {
+        let ttl = GoDuration::from(method.token_ttl);
+        let most = GoDuration::from(PERSON_TOKEN_TTL_MAX);
+        return Err(ApiError::server_error(format!("MaxTokenTTL {ttl} cannot be more than {most} for type \"oidc\"")));
+    }
+    if method.token_ttl.is_zero() {
+        method.token_ttl = PERSON_TOKEN_TTL_DEFAULT;
+    }
+    method.token_locality.get_or_insert(TokenLocality::Global);
+    Ok(())
 }
 
 /// Returns the error for an invalid auth method.
@@ -132,7 +150,8 @@ impl AuthMethodEntry {
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::Index;
+    use tribune_core::acl::AclChange;
+    use tribune_core::{Command, FeatureLevel, Index};
 
     use super::*;
     use crate::json::{self, Layout};
@@ -166,13 +185,35 @@ mod tests {
     }
 
     #[test]
+    fn tokens_of_people_are_short_lived_and_global_and_need_a_feature_level() {
+        let config = r#"{"OIDCDiscoveryURL":"https://p","OIDCClientID":"c","OIDCClientSecret":"s",
+            "AllowedRedirectURIs":["http://localhost/back"]}"#;
+        let oidc = |fields: &str| method(&format!(r#"{{{fields}"Name":"o","Type":"oidc","Config":{config}}}"#), None);
+        let plain = oidc("").unwrap();
+        assert_eq!((plain.token_ttl, plain.token_locality), (PERSON_TOKEN_TTL_DEFAULT, Some(TokenLocality::Global)));
+        let set = oidc(r#""MaxTokenTTL":"24h","TokenLocality":"local","#).unwrap();
+        assert_eq!((set.token_ttl, set.token_locality), (PERSON_TOKEN_TTL_MAX, Some(TokenLocality::Local)));
+        assert!(oidc(r#""MaxTokenTTL":"25h","#).unwrap_err().contains("cannot be more than 24h"));
+
+        let level = |method| {
+            let change = AclChange::Put { object: AclObject::AuthMethod(method), is_new: true };
+            Command::Acl(Box::new(change)).feature_level()
+        };
+        assert_eq!(level(plain), FeatureLevel::PEOPLE);
+        assert_eq!(level(method(r#"{"Name":"j","Type":"jwt","Config":CONFIG}"#, None).unwrap()), FeatureLevel::FIRST);
+    }
+
+    #[test]
     fn invalid_auth_methods_return_consul_errors() {
         for (body, expected) in [
             ("{}", "500 Invalid Auth Method: no Name is set"),
             ("null", "500 Invalid Auth Method: no Name is set"),
             (r#"{"Name":"a b"}"#, "500 Invalid Auth Method: invalid Name. Only alphanumeric characters"),
-            (r#"{"Name":"j"}"#, "500 Invalid Auth Method: Type should be one of: [jwt kubernetes]"),
-            (r#"{"Name":"j","Type":"oidc"}"#, "500 Invalid Auth Method: Type should be one of: [jwt kubernetes]"),
+            (r#"{"Name":"j"}"#, "500 Invalid Auth Method: Type should be one of: [jwt kubernetes oidc]"),
+            (
+                r#"{"Name":"j","Type":"aws-iam"}"#,
+                "500 Invalid Auth Method: Type should be one of: [jwt kubernetes oidc]",
+            ),
             (r#"{"Name":"j","Type":"jwt"}"#, "500 Invalid Auth Method: exactly one of 'JWTValidationPubKeys', "),
             (
                 r#"{"Name":"j","Type":"jwt","TokenLocality":"x"}"#,

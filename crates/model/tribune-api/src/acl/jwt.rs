@@ -16,6 +16,10 @@ const LIFETIME_SECONDS: i64 = 150;
 /// Default tolerance for clock skew between the token issuer and the servers.
 const CLOCK_SKEW_SECONDS: i64 = 60;
 
+/// Consul's error for a configuration without a source of keys, or with several.
+const NEEDS_ONE_SOURCE: &str =
+    "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"";
+
 /// Configuration of a JWT auth method: the tokens it accepts and the claims it maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtConfig {
@@ -24,7 +28,7 @@ pub struct JwtConfig {
     /// Accepted signature algorithms.
     pub algorithms: Vec<JwtAlgorithm>,
     issuer: String,
-    audiences: Vec<String>,
+    pub(super) audiences: Vec<String>,
     /// Maps from claim to the name of a single value, and from claim to the name of a list.
     value_claims: BTreeMap<String, String>,
     list_claims: BTreeMap<String, String>,
@@ -38,17 +42,23 @@ pub struct JwtConfig {
 #[error("{0}")]
 pub struct InvalidClaims(String);
 
+impl InvalidClaims {
+    pub(super) fn new(reason: &str) -> Self {
+        Self(format!("error validating claims: {reason}"))
+    }
+}
+
 impl JwtConfig {
     /// Decodes a configuration. Errors use Consul's wording.
     pub fn decode(config: &Value) -> Result<Self, String> {
-        let fields = ConfigFields::decode(config.clone()).map_err(|error| {
-            let reason = match &error.reason {
-                DecodeReason::UnknownField { name, .. } => format!("'' has invalid keys: {name}"),
-                _ => error.to_string(),
-            };
-            format!("error decoding config: {reason}")
-        })?;
-        let keys = fields.key_source()?;
+        let fields = ObjectDecoder::new(config.clone()).map_err(describe_config_error)?;
+        Self::decode_rest(fields, NEEDS_ONE_SOURCE)
+    }
+
+    /// Decodes all fields that are left. `needs_source` is the error if they do not name exactly one source of keys.
+    pub(super) fn decode_rest(fields: ObjectDecoder, needs_source: &str) -> Result<Self, String> {
+        let fields = ConfigFields::decode(fields).map_err(describe_config_error)?;
+        let keys = fields.key_source()?.ok_or(needs_source)?;
 
         let algorithms = match fields.algorithms.as_slice() {
             [] => vec![JwtAlgorithm::Rs256],
@@ -77,8 +87,18 @@ impl JwtConfig {
 
     /// Validates a token's times, issuer and audience at `now`, and returns its mapped claims.
     pub fn read_claims(&self, claims: &Value, now: Timestamp) -> Result<LoginClaims, InvalidClaims> {
+        self.check_claims(claims, now)?;
+        self.map_claims(&[claims])
+    }
+
+    /// Returns whether a claim that the configuration maps is missing.
+    pub(super) fn lacks_mapped_claim(&self, claims: &Value) -> bool {
+        self.value_claims.keys().chain(self.list_claims.keys()).any(|claim| find_claim(claims, claim).is_none())
+    }
+
+    pub(super) fn check_claims(&self, claims: &Value, now: Timestamp) -> Result<(), InvalidClaims> {
         self.check_times(claims, i64::try_from(now.0 / 1000).unwrap_or(i64::MAX))?;
-        let refuse = |reason: &str| Err(InvalidClaims(format!("error validating claims: {reason}")));
+        let refuse = |reason: &str| Err(InvalidClaims::new(reason));
         let issuer = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
         let is_of_provider = match &self.keys {
             JwtKeySource::Discovery { issuer: provider, .. } => issuer == provider,
@@ -95,7 +115,7 @@ impl JwtConfig {
         if !self.audiences.is_empty() && !audiences.iter().any(|named| self.audiences.iter().any(|it| it == named)) {
             return refuse("aud claim does not match any bound audience");
         }
-        self.map_claims(claims)
+        Ok(())
     }
 
     /// Checks `iat`, `nbf` and `exp`. A missing start or end time is derived from the other one and the leeway.
@@ -108,7 +128,7 @@ impl JwtConfig {
         let refusal = || InvalidClaims("no issue time, notbefore, or expiration time encoded in token".to_owned());
         let end = expires.or(begin.map(|begin| begin.saturating_add(self.expiration_leeway))).ok_or_else(refusal)?;
         let begin = not_before.or(issued).unwrap_or(end.saturating_sub(self.not_before_leeway));
-        let refuse = |reason: &str| Err(InvalidClaims(format!("error validating claims: {reason}")));
+        let refuse = |reason: &str| Err(InvalidClaims::new(reason));
         if now.saturating_add(self.clock_skew) < begin {
             return refuse("token not valid yet (nbf)");
         }
@@ -122,10 +142,12 @@ impl JwtConfig {
         Ok(())
     }
 
-    fn map_claims(&self, claims: &Value) -> Result<LoginClaims, InvalidClaims> {
+    /// Maps each claim from the first of `sources` that has it.
+    pub(super) fn map_claims(&self, sources: &[&Value]) -> Result<LoginClaims, InvalidClaims> {
+        let find = |claim: &str| sources.iter().find_map(|claims| find_claim(claims, claim));
         let mut read = LoginClaims::default();
         for (claim, name) in &self.value_claims {
-            if let Some(value) = find_claim(claims, claim) {
+            if let Some(value) = find(claim) {
                 let refusal =
                     || InvalidClaims(format!("error converting claim '{claim}' to string: not a scalar value"));
                 read.values.insert(name.into(), scalar_text(value).ok_or_else(refusal)?);
@@ -133,7 +155,7 @@ impl JwtConfig {
         }
 
         for (claim, name) in &self.list_claims {
-            if let Some(value) = find_claim(claims, claim) {
+            if let Some(value) = find(claim) {
                 let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
                 let texts = items.iter().map(|item| scalar_text(item).map(SmolStr::from)).collect::<Option<_>>();
                 let refusal = || InvalidClaims(format!("{claim:?} list claim could not be converted to string list"));
@@ -160,8 +182,7 @@ struct ConfigFields {
 }
 
 impl ConfigFields {
-    fn decode(config: Value) -> Result<Self, DecodeError> {
-        let mut fields = ObjectDecoder::new(config)?;
+    fn decode(mut fields: ObjectDecoder) -> Result<Self, DecodeError> {
         let read = Self {
             public_keys: take_texts(&mut fields, "JWTValidationPubKeys")?,
             key_set: (fields.take_text(&["JWKSURL"])?, fields.take_text(&["JWKSCACert"])?),
@@ -178,7 +199,7 @@ impl ConfigFields {
         fields.finish(read)
     }
 
-    fn key_source(&self) -> Result<JwtKeySource, String> {
+    fn key_source(&self) -> Result<Option<JwtKeySource>, String> {
         for ((url, authorities), name, of) in
             [(&self.key_set, "JWKSCACert", "JWKSURL"), (&self.discovery, "OIDCDiscoveryCACert", "OIDCDiscoveryURL")]
         {
@@ -188,23 +209,30 @@ impl ConfigFields {
         }
         match (self.public_keys.as_slice(), &self.key_set, &self.discovery) {
             ([_, ..], (none, _), (neither, _)) if none.is_empty() && neither.is_empty() => {
-                Ok(JwtKeySource::Given(self.public_keys.clone()))
+                Ok(Some(JwtKeySource::Given(self.public_keys.clone())))
             }
             ([], (url, authorities), (none, _)) if !url.is_empty() && none.is_empty() => {
-                Ok(JwtKeySource::KeySet { url: url.clone(), authorities: authorities.clone() })
+                Ok(Some(JwtKeySource::KeySet { url: url.clone(), authorities: authorities.clone() }))
             }
             ([], (none, _), (issuer, authorities)) if none.is_empty() && !issuer.is_empty() => {
-                Ok(JwtKeySource::Discovery { issuer: issuer.clone(), authorities: authorities.clone() })
+                Ok(Some(JwtKeySource::Discovery { issuer: issuer.clone(), authorities: authorities.clone() }))
             }
-            _ => Err("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \
-                      \"jwt\""
-                .to_owned()),
+            _ => Ok(None),
         }
     }
 }
 
+/// Words a decoding error as Consul does.
+pub(super) fn describe_config_error(error: DecodeError) -> String {
+    let reason = match &error.reason {
+        DecodeReason::UnknownField { name, .. } => format!("'' has invalid keys: {name}"),
+        _ => error.to_string(),
+    };
+    format!("error decoding config: {reason}")
+}
+
 /// Takes a list of strings, or a single string in its place.
-fn take_texts(fields: &mut ObjectDecoder, key: &'static str) -> Result<Vec<String>, DecodeError> {
+pub(super) fn take_texts(fields: &mut ObjectDecoder, key: &'static str) -> Result<Vec<String>, DecodeError> {
     let texts = fields.take_nested(&[key], |value| match value {
         Value::String(text) if text.is_empty() => Ok(Vec::new()),
         Value::String(text) => Ok(vec![text]),
@@ -243,7 +271,7 @@ fn time_claim(claims: &Value, name: &str) -> Result<Option<i64>, InvalidClaims> 
     }
 }
 
-fn audiences_of(claims: &Value) -> Result<Vec<String>, InvalidClaims> {
+pub(super) fn audiences_of(claims: &Value) -> Result<Vec<String>, InvalidClaims> {
     match claims.get("aud").cloned() {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::Array(items)) => items.into_iter().map(decode_text).collect(),

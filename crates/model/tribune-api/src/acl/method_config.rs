@@ -2,19 +2,50 @@
 
 use serde_json::Value;
 use tribune_core::acl::{
-    AuthMethod, KubernetesCluster, LoginClaims, ServiceAccountClaims, TokenReviewConfig, TokenSecret,
+    AuthMethod, KubernetesCluster, LoginClaims, OIDC_METHOD, ServiceAccountClaims, TokenReviewConfig, TokenSecret,
 };
 use tribune_core::{Filter, FilterError};
 
 use super::jwt::JwtConfig;
+use super::oidc::{OIDC_CLIENT_SECRET, OidcConfig};
 use crate::decode::{DecodeError, ObjectDecoder};
 
 /// The auth method type that has Kubernetes review the tokens of service accounts.
 pub const KUBERNETES_METHOD: &str = "kubernetes";
 
 const REVIEWER_TOKEN_KEY: &str = "ServiceAccountJWT";
-/// Replaces the reviewer's token in responses.
+/// Replaces a secret in responses.
 const REDACTED: &str = "hidden";
+
+/// The secrets in the configurations of auth methods, which servers never show.
+pub const METHOD_SECRETS: [MethodSecret; 2] = [
+    MethodSecret { key: REVIEWER_TOKEN_KEY, recipient: ["Host", "CACert"] },
+    MethodSecret { key: OIDC_CLIENT_SECRET, recipient: ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"] },
+];
+
+/// A secret in the configuration of an auth method.
+#[derive(Debug, Clone, Copy)]
+pub struct MethodSecret {
+    /// Its key.
+    pub key: &'static str,
+    /// The keys that say where it is sent. An update that changes one cannot keep the secret, because it could
+    /// otherwise be read by sending it to another host.
+    pub recipient: [&'static str; 2],
+}
+
+impl MethodSecret {
+    /// Returns whether two configurations send the secret to the same host.
+    pub fn has_same_recipient(&self, new: &Value, old: &Value) -> bool {
+        self.recipient.iter().all(|key| config_text(new, key) == config_text(old, key))
+    }
+
+    /// Returns the secret under every spelling of its key.
+    fn values_in(self, config: &mut Value) -> impl Iterator<Item = &mut Value> {
+        let fields = config.as_object_mut().into_iter().flatten();
+        let values = fields.filter(move |(key, _)| key.eq_ignore_ascii_case(self.key)).map(|(_, value)| value);
+        values.filter(|value| value.as_str().is_some_and(|text| !text.is_empty()))
+    }
+}
 
 /// The validated configuration of an auth method.
 #[derive(Debug, Clone)]
@@ -23,11 +54,13 @@ pub enum AuthMethodConfig {
     Jwt(JwtConfig),
     /// The type `kubernetes`.
     Kubernetes(TokenReviewConfig),
+    /// The type `oidc`.
+    Oidc(Box<OidcConfig>),
 }
 
 impl AuthMethodConfig {
     /// The supported types, sorted.
-    pub const TYPES: [&str; 2] = ["jwt", KUBERNETES_METHOD];
+    pub const TYPES: [&str; 3] = ["jwt", KUBERNETES_METHOD, OIDC_METHOD];
 
     /// Decodes the configuration of a stored method.
     pub fn of_method(method: &AuthMethod) -> Result<Self, String> {
@@ -38,6 +71,7 @@ impl AuthMethodConfig {
     pub fn decode(kind: &str, config: &Value) -> Result<Self, String> {
         match kind {
             KUBERNETES_METHOD => decode_kubernetes(config).map(Self::Kubernetes),
+            OIDC_METHOD => OidcConfig::decode(config).map(Box::new).map(Self::Oidc),
             _ => JwtConfig::decode(config).map(Self::Jwt),
         }
     }
@@ -46,6 +80,7 @@ impl AuthMethodConfig {
     pub(crate) fn has_variable(&self, name: &str) -> bool {
         match (self, name.split_once('.')) {
             (Self::Jwt(config), Some(("value", name))) => config.has_value(name),
+            (Self::Oidc(config), Some(("value", name))) => config.claims.has_value(name),
             (Self::Kubernetes(_), Some(("serviceaccount", field))) => {
                 ServiceAccountClaims::default().field(field).is_some()
             }
@@ -56,7 +91,7 @@ impl AuthMethodConfig {
     /// Checks that a selector refers only to the claims of this type.
     pub(crate) fn validate_selector(&self, selector: &str) -> Result<(), FilterError> {
         match self {
-            Self::Jwt(_) => Filter::compile::<LoginClaims>(selector).map(drop),
+            Self::Jwt(_) | Self::Oidc(_) => Filter::compile::<LoginClaims>(selector).map(drop),
             Self::Kubernetes(_) => Filter::compile::<ServiceAccountClaims>(selector).map(drop),
         }
     }
@@ -66,32 +101,32 @@ impl AuthMethodConfig {
 pub(super) fn redacted_config(method: &AuthMethod) -> Value {
     // The configuration was serialized from JSON when the method was stored.
     let mut config = serde_json::from_str(&method.config).unwrap_or_default();
-    reviewer_tokens(&mut config).for_each(|token| *token = REDACTED.into());
+    for secret in METHOD_SECRETS {
+        secret.values_in(&mut config).for_each(|value| *value = REDACTED.into());
+    }
     config
 }
 
-/// Restores the reviewer's token in a configuration that a client has read and writes back. The cluster must be the
-/// same, because the token could otherwise be read by sending it to another host.
+/// Restores the secret in a configuration that a client has read and writes back.
 pub(super) fn restore_redacted(config: &mut Value, old: Option<&AuthMethod>) -> Result<(), String> {
-    if !reviewer_tokens(config).any(|token| *token == REDACTED) {
-        return Ok(());
+    let old: Value = old.and_then(|old| serde_json::from_str(&old.config).ok()).unwrap_or_default();
+    for secret in METHOD_SECRETS {
+        if !secret.values_in(config).any(|value| *value == REDACTED) {
+            continue;
+        }
+        let MethodSecret { key, recipient: [host, authorities] } = secret;
+        let stored = config_text(&old, key).unwrap_or_default();
+        if stored.is_empty() || !secret.has_same_recipient(config, &old) {
+            return Err(format!("Config.{key} must be given again when {host} or {authorities} changes"));
+        }
+        secret.values_in(config).for_each(|value| *value = stored.as_str().into());
     }
-    let new = decode_kubernetes(config)?.cluster;
-    let old = match old.map(AuthMethodConfig::of_method) {
-        Some(Ok(AuthMethodConfig::Kubernetes(old))) => old.cluster,
-        _ => None,
-    };
-    let same = old.zip(new).filter(|(old, new)| (&old.host, &old.authorities) == (&new.host, &new.authorities));
-    let (old, _) = same.ok_or("Config.ServiceAccountJWT must be given again when Host or CACert changes")?;
-    reviewer_tokens(config).for_each(|token| *token = old.token.expose_secret().into());
     Ok(())
 }
 
-/// Returns the reviewer's token under every spelling of its key.
-fn reviewer_tokens(config: &mut Value) -> impl Iterator<Item = &mut Value> {
-    let fields = config.as_object_mut().into_iter().flatten();
-    let tokens = fields.filter(|(key, _)| key.eq_ignore_ascii_case(REVIEWER_TOKEN_KEY)).map(|(_, token)| token);
-    tokens.filter(|token| token.as_str().is_some_and(|token| !token.is_empty()))
+/// Returns a text of a configuration as its decoder reads it, or `None` if that fails.
+fn config_text(config: &Value, key: &'static str) -> Option<String> {
+    ObjectDecoder::new(config.clone()).ok()?.take_text(&[key]).ok()
 }
 
 fn decode_kubernetes(config: &Value) -> Result<TokenReviewConfig, String> {
@@ -144,6 +179,28 @@ mod tests {
         assert_eq!(store(&read, Some(&old)), Ok(old.clone()));
         read["Host"] = "https://b".into();
         assert!(store(&read, Some(&old)).unwrap_err().contains("must be given again"));
+    }
+
+    #[test]
+    fn the_client_secret_is_redacted_and_kept_only_for_the_same_provider() {
+        let store = |config: &Value, old| {
+            let body = json!({"Type": "oidc", "Config": config}).to_string();
+            AuthMethodBody::decode(body.as_bytes()).unwrap().into_method("o", old).map(|(method, _)| method)
+        };
+        let config = json!({
+            "OIDCDiscoveryURL": "https://a", "OIDCClientID": "c", "oidcclientsecret": "hunter2",
+            "AllowedRedirectURIs": ["http://localhost/back"],
+        });
+        let old = store(&config, None).unwrap();
+        let read = redacted_config(&old);
+        assert!(!read.to_string().contains("hunter2"));
+        assert_eq!(store(&read, Some(&old)).unwrap(), old);
+        assert!(store(&read, None).is_err());
+        for key in ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"] {
+            let mut changed = read.clone();
+            changed[key] = "https://b".into();
+            assert!(store(&changed, Some(&old)).unwrap_err().message.contains("must be given again"), "{key}");
+        }
     }
 
     #[test]

@@ -240,6 +240,12 @@ pub static ROUTES: &[ApiRoute] = rows! {
     // The bearer token in the body replaces an ACL token.
     "/v1/acl/login"                             ACL     [Open];
     "/v1/acl/logout"                            ACL     [ByName];
+    // So does what an OpenID provider says about a person.
+    "/v1/acl/oidc/auth-url"                     ACL     [Open];
+    "/v1/acl/oidc/callback"                     ACL     [Open];
+    "/v1/tribune/sign-in/methods"               ACL     [Open];
+    "/v1/tribune/sign-in/device"                ACL     [Open];
+    "/v1/tribune/sign-in/device/poll"           ACL     [Open];
     "/v1/acl/auth-methods"                      ACL     [ACL_READ];
     "/v1/acl/auth-method"                       ACL     [ACL_WRITE];
     "/v1/acl/auth-method/{*name}"               ACL     [ACL_WRITE, GET => ACL_READ];

@@ -7,6 +7,7 @@ use smol_str::SmolStr;
 
 use super::credential_origin::CredentialOrigin;
 use super::object::AclId;
+use super::oidc::OIDC_METHOD;
 
 /// A method of exchanging an external credential for a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,18 @@ pub struct AuthMethod {
     /// Who made it.
     #[serde(default, skip_serializing_if = "CredentialOrigin::is_unknown")]
     pub origin: CredentialOrigin,
+}
+
+impl AuthMethod {
+    /// Returns whether people sign in with it at an OpenID provider.
+    pub fn is_oidc(&self) -> bool {
+        self.kind == OIDC_METHOD
+    }
+
+    /// Returns whether its tokens are valid in all datacenters. Only the primary can create those.
+    pub fn creates_global_tokens(&self) -> bool {
+        self.token_locality == Some(TokenLocality::Global)
+    }
 }
 
 /// The scope in which a token is valid.

@@ -14,7 +14,7 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::{parse_duration_with_days, read_text};
 use crate::cli::output::{CommandResult, row};
 
-/// Manages auth methods, which validate external credentials such as JWTs.
+/// Manages auth methods, with which people sign in and programs log in.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclAuthMethodCommand {
     Create(AuthMethodCreateArguments),
@@ -39,10 +39,10 @@ struct AuthMethodContent {
     /// Human-readable name.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     display_name: String,
-    /// Lifetime of issued tokens, such as 12h. By default they are valid until logout.
+    /// Lifetime of issued tokens, such as 12h. Defaults to 8h for `oidc`, and otherwise to no limit.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
     max_token_ttl: Option<GoDuration>,
-    /// Scope of issued tokens: `local` (this datacenter) or `global`.
+    /// Scope of issued tokens: `local` (this datacenter) or `global`. Defaults to global only for `oidc`.
     #[arg(long, value_name = "LOCALITY", default_value = "", hide_default_value = true)]
     token_locality: String,
     /// Configuration of the auth method: JSON, @file, or - for standard input.
@@ -62,7 +62,7 @@ struct AuthMethodContent {
 /// Creates an auth method.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AuthMethodCreateArguments {
-    /// Type of the auth method: `jwt` or `kubernetes`.
+    /// Type of the auth method: `oidc` for people, or `jwt` or `kubernetes` for programs.
     #[arg(long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
     method_type: String,
     #[command(flatten)]

@@ -8,15 +8,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
+use tribune_api::acl::METHOD_SECRETS;
 use tribune_core::{MASK, SecretUrl};
 
 use super::object::{ObjectContent, ObjectKind};
 
 /// The placeholder for a secret that stays as it is stored.
 pub(in crate::cli) const KEPT_SECRET: &str = "<hidden>";
-
-/// The field of a Kubernetes auth method's configuration that servers never show.
-pub(in crate::cli) const REVIEWER_TOKEN: &str = "ServiceAccountJWT";
 
 const REFERENCE_START: &str = "<secret:";
 const VARIABLE_PREFIX: &str = "TRIBUNE_SECRET_";
@@ -57,7 +55,8 @@ pub(in crate::cli) fn supply_secrets(
     let public = redact(kind, content).fields.to_string();
     ensure!(
         matches!(kind, ObjectKind::Policy) || !public.contains(REFERENCE_START),
-        "<secret:NAME> can only be a query's Token, {REVIEWER_TOKEN}, or a check's HTTP, Body or header value"
+        "<secret:NAME> can only be a query's Token, ServiceAccountJWT, OIDCClientSecret, or a check's HTTP, Body or \
+         header value"
     );
     for (label, pointer) in secret_fields(kind, content) {
         let text = content.text(&pointer);
@@ -116,7 +115,9 @@ fn secret_fields(kind: ObjectKind, content: &ObjectContent) -> BTreeMap<String, 
     let mut fields = BTreeMap::new();
     match kind {
         ObjectKind::Query => drop(fields.insert("Token".to_owned(), "/Token".to_owned())),
-        ObjectKind::AuthMethod => drop(fields.insert(REVIEWER_TOKEN.to_owned(), format!("/Config/{REVIEWER_TOKEN}"))),
+        ObjectKind::AuthMethod => {
+            fields.extend(METHOD_SECRETS.map(|secret| (secret.key.to_owned(), format!("/Config/{}", secret.key))));
+        }
         ObjectKind::Node | ObjectKind::External => {
             for (position, check) in content.list("Checks").iter().enumerate() {
                 let id = check["CheckID"].as_str().unwrap_or_default();

@@ -78,6 +78,15 @@ async fn put_method(
             Box::pin(login_state.verifier.check_source(&jwt.keys)).await.map_err(|it| it.to_string())
         }
         AuthMethodConfig::Kubernetes(review) => Box::pin(check_review_config(review)).await,
+        AuthMethodConfig::Oidc(_) if method.creates_global_tokens() && !context.is_primary() => Err(format!(
+            "only the primary datacenter creates global tokens: define the method once in {}, from where it serves \
+             all trusted datacenters, or set TokenLocality to local",
+            context.primary_datacenter()
+        )),
+        AuthMethodConfig::Oidc(oidc) => {
+            let checked = Box::pin(login_state.providers.check(&oidc.client)).await;
+            checked.map_err(|reason| format!("error checking OIDCDiscoveryURL: {reason}"))
+        }
     };
     checked.map_err(|reason| ApiError::server_error(format!("Invalid Auth Method: {reason}")))?;
 

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use futures::future::try_join_all;
 use serde_json::Value;
-use tribune_api::acl::{AuthMethodBody, KUBERNETES_METHOD};
+use tribune_api::acl::{AuthMethodBody, METHOD_SECRETS, MethodSecret};
 use tribune_client::Error;
 use tribune_client::acl::{self, AuthMethodEntry};
 use tribune_core::acl::{AclObject, AuthMethod};
@@ -11,15 +11,15 @@ use tribune_core::{Index, Versioned};
 
 use super::{DecodedObject, read_listed, take_field};
 use crate::cli::directory::object::{ObjectContent, ObjectId, ObjectKind, ObjectSelection, SiteObject, SiteObjects};
-use crate::cli::directory::secret::{KEPT_SECRET, REVIEWER_TOKEN};
+use crate::cli::directory::secret::KEPT_SECRET;
 use crate::cli::directory::site::ApiSite;
 
-/// What the API shows in place of the reviewer's token, and takes to keep it.
+/// What the API shows in place of a secret, and takes to keep it.
 const API_PLACEHOLDER: &str = "hidden";
 
 pub(super) fn decode(mut document: Value) -> anyhow::Result<Vec<DecodedObject>> {
     let mut config = take_field(&mut document, "Config").unwrap_or_default();
-    normalize_reviewer_token(&mut config);
+    normalize_secrets(&mut config);
     document["Config"] = config.clone();
     let method = validate(document.to_string().as_bytes())?;
 
@@ -51,7 +51,7 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
     for entry in entries.await?.into_iter().flatten() {
         let mut content = ObjectContent::of_body(&entry);
         if let Some(config) = content.fields.get_mut("Config") {
-            normalize_reviewer_token(config);
+            normalize_secrets(config);
         }
         let object = SiteObject::new(content, "", entry.create_index, entry.modify_index);
         stored.insert(ObjectId::new(ObjectKind::AuthMethod, entry.name), object);
@@ -59,36 +59,37 @@ pub(super) async fn read(site: &ApiSite, selection: &ObjectSelection) -> Result<
     Ok(stored)
 }
 
-/// Gives the field of the reviewer's token one spelling, and the placeholder of directories.
-fn normalize_reviewer_token(config: &mut Value) {
-    if let Some(token) = take_field(config, REVIEWER_TOKEN) {
-        config[REVIEWER_TOKEN] = if token == API_PLACEHOLDER { KEPT_SECRET.into() } else { token };
+/// Gives the field of each secret one spelling, and the placeholder of directories.
+fn normalize_secrets(config: &mut Value) {
+    for MethodSecret { key, .. } in METHOD_SECRETS {
+        if let Some(secret) = take_field(config, key) {
+            config[key] = if secret == API_PLACEHOLDER { KEPT_SECRET.into() } else { secret };
+        }
     }
 }
 
-/// Returns the content with the placeholder that makes the server keep the reviewer's token.
+/// Returns the content with the placeholder that makes the server keep a secret.
 pub(super) fn for_request(content: &ObjectContent) -> ObjectContent {
-    let mut content = content.clone();
-    if keeps_reviewer_token(&content) {
-        content.fields["Config"][REVIEWER_TOKEN] = API_PLACEHOLDER.into();
+    let mut request = content.clone();
+    for secret in kept_secrets(content) {
+        request.fields["Config"][secret.key] = API_PLACEHOLDER.into();
     }
-    content
+    request
 }
 
-fn keeps_reviewer_token(content: &ObjectContent) -> bool {
-    content.text("/Type") == KUBERNETES_METHOD && content.fields["Config"][REVIEWER_TOKEN] == KEPT_SECRET
+fn kept_secrets(content: &ObjectContent) -> impl Iterator<Item = MethodSecret> {
+    METHOD_SECRETS.into_iter().filter(|secret| content.fields["Config"][secret.key] == KEPT_SECRET)
 }
 
 /// Rejects an update that the server would refuse.
 pub(in crate::cli) fn check_update(new: &ObjectContent, old: &ObjectContent) -> anyhow::Result<()> {
     ensure!(new.text("/Type") == old.text("/Type"), "the Type of an auth method cannot change; give it another Name");
-    let cluster = |content: &ObjectContent| {
-        let mut config = content.fields["Config"].clone();
-        ["Host", "CACert"].map(|field| take_field(&mut config, field))
-    };
-    ensure!(
-        !keeps_reviewer_token(new) || cluster(new) == cluster(old),
-        "Host or CACert changes, so give {REVIEWER_TOKEN} again, as <secret:NAME>"
-    );
+    for secret in kept_secrets(new) {
+        let MethodSecret { key, recipient: [host, authorities] } = secret;
+        ensure!(
+            secret.has_same_recipient(&new.fields["Config"], &old.fields["Config"]),
+            "{host} or {authorities} changes, so give {key} again, as <secret:NAME>"
+        );
+    }
     Ok(())
 }
