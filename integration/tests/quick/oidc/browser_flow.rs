@@ -97,7 +97,7 @@ fn an_id_token_that_is_wrong_in_any_way_is_refused() {
 }
 
 #[test]
-fn a_rotated_key_works_at_once_and_strangers_cause_no_fetch() {
+fn a_rotated_key_works_at_once_and_a_guessed_code_causes_no_fetch() {
     let (node, provider) = start();
     for key_id in ["second", "third", "third"] {
         provider.rotate_key(key_id).unwrap();

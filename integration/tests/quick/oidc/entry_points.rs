@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use tribune_integration::oidc_provider::MockProvider;
-use tribune_integration::{ClusterSettings, Member, Request, TestCluster};
+use tribune_integration::{ClusterSettings, Federation, FederationSettings, Member, Request, TestCluster, eventually};
 
 use super::{
     CALLBACK, METHODS, REDIRECT, assert_refused, auth_url, define, granted, log_out, post, read_self, request_url,
     sign_in, visit, with_token,
 };
+use crate::LIMIT;
 use crate::fixtures::entry_tokens::configuration;
 use crate::fixtures::federation::start;
 
@@ -74,11 +75,16 @@ fn the_method_of_the_primary_serves_a_client_agent_of_a_secondary() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_restricted_datacenter_gets_no_global_token() {
-    let federation = start(vec![Member::new("dc1", 1, 0), Member { is_restricted: true, ..Member::new("edge", 1, 0) }]);
+    let members = vec![Member::new("dc1", 1, 0), Member { is_restricted: true, ..Member::new("edge", 1, 0) }];
+    let federation = Federation::invite(&FederationSettings::linked(members)).unwrap();
     let edge = federation.dc(1).http(0);
     let provider = MockProvider::start().unwrap();
+    let management = federation.dc(0).management_token().unwrap();
+    let set_default = Request::new("PUT", "/v1/agent/token/default").body(json!({"Token": management}).to_string());
+    assert_eq!(with_token(federation.dc(0).http(0), set_default, &management).status, 200);
     define(federation.dc(0).node(0), &provider.method("company", &[REDIRECT]));
 
+    eventually("the primary refuses", LIMIT, || Ok(request_url(edge, "company", REDIRECT).status == 403)).unwrap();
     let list = methods(edge);
     assert!(list["Methods"] == json!([]) && list["PrimaryError"].is_string(), "{list}");
     assert_refused(&request_url(edge, "company", REDIRECT), 403, "restricted");
