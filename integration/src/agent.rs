@@ -42,6 +42,8 @@ pub struct Agent {
 pub struct Token {
     /// The secret ID.
     pub secret: String,
+    /// The accessor ID.
+    pub accessor: String,
     /// The path at which it is read and deleted.
     pub path: String,
 }
@@ -50,7 +52,8 @@ impl Token {
     /// Returns the token in the response to its creation.
     pub fn created(token: &Value) -> Result<Self> {
         let field = |name: &str| token[name].as_str().with_context(|| format!("no {name} in {token}"));
-        Ok(Self { secret: field("SecretID")?.to_owned(), path: format!("/v1/acl/token/{}", field("AccessorID")?) })
+        let accessor = field("AccessorID")?.to_owned();
+        Ok(Self { secret: field("SecretID")?.to_owned(), path: format!("/v1/acl/token/{accessor}"), accessor })
     }
 }
 

@@ -63,6 +63,8 @@ data_entries! {
     pub(crate) CALLERS_FILE = "callers.bin";
     /// That record as it was found, if it was damaged.
     pub(crate) DAMAGED_CALLERS_FILE = "callers.damaged";
+    /// A server's record of when tokens were used, and which hosts hold them.
+    pub(crate) TOKEN_USAGE_FILE = "token-usage.bin";
     /// The agent's tokens that were set through the API.
     pub(crate) AGENT_TOKENS_FILE = "acl-tokens.json";
     /// Written by an operator to allow another bootstrap of the ACLs.

@@ -37,6 +37,7 @@ mod leader;
 mod listeners;
 mod local_server;
 pub mod setup;
+mod token_usage;
 
 // The roles of a node.
 mod client;

@@ -45,6 +45,7 @@ use crate::membership;
 use crate::setup::setup_file::PendingSetup;
 use crate::start_context::StartContext;
 use crate::supervisor::GracefulService;
+use crate::token_usage::TokenUsage;
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use external_checks::ConfiguredExternalChecks;
@@ -80,6 +81,8 @@ pub(crate) struct ServerAgent {
     pub(crate) replica: Replica,
     /// Authorizes requests from the replica's state.
     pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// When tokens were used, and which hosts hold them. It stays empty without ACLs.
+    pub(crate) token_usage: Arc<TokenUsage>,
     /// The latest health report of the autopilot, while this server leads.
     pub(crate) health_report: SharedHealthReport,
     pub(crate) local: LocalServer,
@@ -154,9 +157,13 @@ impl ServerAgent {
             own_info,
             addresses,
         };
+        let authorizer = create_authorizer(settings, &replica);
+        let usage_dir = if settings.acl.enabled { settings.data_dir.as_deref() } else { None };
+        let token_usage = TokenUsage::open(local.clone(), authorizer.clone(), usage_dir, context.follows_recorded_run);
         let server = Self {
             key_rotation: rotates_keys.then(|| GossipKeyRotation::open(settings, local.clone())),
-            authorizer: create_authorizer(settings, &replica),
+            authorizer,
+            token_usage: Arc::new(token_usage),
             replica,
             health_report: SharedHealthReport::default(),
             local,

@@ -17,6 +17,8 @@ pub(crate) struct StartContext<'a> {
     pub(crate) probe_credentials: &'a ProbeCredentials,
     /// Whether this is a server of a rehearsal copy.
     pub(crate) is_rehearsal: bool,
+    /// Whether the last agent on the data directory has kept its records outside the log, unlike version 0.1.
+    pub(crate) follows_recorded_run: bool,
     /// The runtime that serves client requests.
     pub(crate) request_runtime: &'a Handle,
 }

@@ -19,7 +19,7 @@ const EVENTUAL: [&str; 6] =
     ["catalog", "members", "watch", "operator usage", "operator autopilot", "services exported"];
 
 /// Patterns for what varies between runs or products, and their replacements.
-const PLACEHOLDERS: [(&str, &str); 12] = [
+const PLACEHOLDERS: [(&str, &str); 13] = [
     ("dc1-server-0", "server0"),
     ("dc1-client-0", "scenario"),
     // IDs that the commands choose, and the built-in ones, start with zeros and are compared.
@@ -32,6 +32,8 @@ const PLACEHOLDERS: [(&str, &str); 12] = [
     (r#""Hash": ".*""#, r#""Hash": "<hash>""#),
     ("-----BEGIN.*KEY-----", "<key>"),
     (r#",\s+"Vitals": \{[^}]*\}"#, ""),
+    // Consul knows neither the origin nor the last use of a token.
+    ("(?m)^(Made By|Last Used): .*\n", ""),
     ("(?m) +$", ""),
 ];
 

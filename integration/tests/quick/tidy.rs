@@ -37,6 +37,7 @@ const AGENT_MODULES: [&str; 41] = [
     "local_server",
     "callers",
     "acl",
+    "token_usage",
     "backup",
     "identity",
     "setup",

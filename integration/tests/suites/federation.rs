@@ -25,6 +25,7 @@ mod links;
 mod lost_primary;
 mod matrix;
 mod membership;
+mod offboarding;
 mod operator_socket;
 mod peering;
 mod reenrollment;

@@ -2,7 +2,10 @@
 //!
 //! Permissions are computed once per token and ACL index, and shared by all requests until either changes. A token
 //! deleted on this server is unknown to the next request.
+//!
+//! A use is noted only when permissions are computed, and the cache is emptied every hour, so a hit costs nothing more.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,8 +13,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use metrics::{Counter, Histogram};
 use moka::sync::Cache;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
-use tribune_core::acl::{ANONYMOUS_TOKEN, DefaultPolicy, RefusalCount, Rights, TokenSecret};
+use tribune_core::acl::{ANONYMOUS_TOKEN, AclId, DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Index, ReadConsistency, State,
@@ -55,6 +59,10 @@ pub struct CatalogAuthorizer {
     /// Started by the first wait.
     watcher: OnceLock<TokenWatcher>,
     refusals: DenialCounter,
+    /// The hour of each use that has not been taken yet.
+    uses: Mutex<BTreeMap<AclId, Timestamp>>,
+    /// The start of the hour in which `known` was last emptied for that.
+    hour_of_uses: AtomicU64,
     resolve_time: Histogram,
     cache_hits: Counter,
     cache_misses: Counter,
@@ -74,6 +82,8 @@ impl CatalogAuthorizer {
             shared,
             watcher: OnceLock::new(),
             refusals: DenialCounter::new(),
+            uses: Mutex::default(),
+            hour_of_uses: AtomicU64::new(0),
             resolve_time: metrics::histogram!("acl.ResolveToken"),
             cache_hits: metrics::counter!("acl.token.cache_hit"),
             cache_misses: metrics::counter!("acl.token.cache_miss"),
@@ -150,6 +160,7 @@ impl CatalogAuthorizer {
 
     /// Also evicts the entries of earlier indexes, because no request would replace those of deleted tokens.
     fn cache_token(&self, key: TokenCacheKey, index: Index, token: &Arc<TokenAuthority>) {
+        self.uses.lock().insert(token.accessor.clone().unwrap_or(ANONYMOUS_TOKEN), current_hour());
         if self.known_index.fetch_max(index.0, Ordering::Relaxed) < index.0 {
             self.known.invalidate_all();
         }
@@ -178,6 +189,15 @@ impl Authorizer for CatalogAuthorizer {
 
     fn refusals(&self) -> Vec<RefusalCount> {
         self.local_state().map(|state| self.refusals.counts(&state, &self.scope)).unwrap_or_default()
+    }
+
+    fn take_uses(&self) -> Vec<(AclId, Timestamp)> {
+        let hour = current_hour().0;
+        if self.hour_of_uses.swap(hour, Ordering::Relaxed) != hour {
+            self.known.invalidate_all();
+        }
+        let uses = std::mem::take(&mut *self.uses.lock());
+        uses.into_iter().collect()
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
@@ -268,6 +288,10 @@ impl Authorizer for CatalogAuthorizer {
 /// Without an agreed time, any expiry may have passed. A lookup then misses, and `authorize` reports the reason.
 fn latest_possible_time() -> Timestamp {
     tribune_clock::agreed_time().unwrap_or(Timestamp(u64::MAX))
+}
+
+fn current_hour() -> Timestamp {
+    Timestamp::from(tribune_clock::now()).start_of_hour()
 }
 
 fn has_expiry(state: &State, secret: &TokenSecret) -> bool {

@@ -13,6 +13,7 @@ mod role;
 mod sign_in;
 mod templated_policy;
 mod token;
+mod usage;
 
 use http::Method;
 use serde::Serialize;
@@ -33,6 +34,10 @@ pub use login::LoginRequest;
 pub use refusals::{RefusalBody, RefusalsBody, refusals};
 pub use templated_policy::{templated_policies, templated_policy};
 pub use token::{expanded_token, own_token};
+pub use usage::{
+    CredentialBody, CredentialsBody, LastUse, OriginBody, PersonBody, TokenDependent, TokenUsageBody, credentials,
+    token_usage,
+};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;

@@ -34,6 +34,12 @@ impl Client {
 
     /// Revokes an invitation. This does not affect the hosts that have redeemed it.
     pub async fn revoke_invitation(&self, id: &str) -> Result<(), Error> {
-        self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "invitations", id])).await
+        self.revoke_invitation_in(id, None).await
+    }
+
+    /// Like [`Self::revoke_invitation`], in any datacenter.
+    pub async fn revoke_invitation_in(&self, id: &str, datacenter: Option<&str>) -> Result<(), Error> {
+        self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "invitations", id]).in_datacenter(datacenter))
+            .await
     }
 }

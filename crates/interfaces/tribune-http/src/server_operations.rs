@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Response;
+use tribune_api::acl::{SiteUsage, StrandedInstance, UsageQuery};
 use tribune_api::ca::CaStatusBody;
 use tribune_api::callers::CallersBody;
 use tribune_api::clients::RequestedServiceBody;
@@ -64,6 +65,21 @@ pub trait ServerOperations: Send + Sync + 'static {
 
     /// Returns this datacenter's part of the callers of a service. A server that takes longer than `timeout` is a gap.
     fn list_callers<'a>(&'a self, service: &'a FoldedName, timeout: Duration) -> BoxFuture<'a, CallersBody>;
+
+    /// Returns what the servers of this datacenter know about the use of tokens.
+    fn token_usage<'a>(&'a self, _query: &'a UsageQuery) -> BoxFuture<'a, SiteUsage> {
+        Box::pin(async { SiteUsage::unanswered("this server keeps no record of tokens".to_owned()) })
+    }
+
+    /// Returns what each other datacenter knows about the use of global tokens.
+    fn remote_token_usage<'a>(&'a self, _query: &'a UsageQuery) -> BoxFuture<'a, Vec<SiteUsage>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    /// Returns the instances whose token is gone, sorted.
+    fn stranded_instances(&self) -> BoxFuture<'_, Vec<StrandedInstance>> {
+        Box::pin(async { Vec::new() })
+    }
 
     /// Returns how far this server, as the leader, has rotated the gossip key, or `None` if it never rotates it.
     fn gossip_key_stage(&self) -> Option<GossipKeyStage> {

@@ -6,6 +6,7 @@ mod authorize;
 mod binding_rule;
 mod bootstrap;
 mod builtin;
+mod credentials;
 mod entries;
 mod explain;
 mod grants;
@@ -13,6 +14,7 @@ mod jwt;
 mod login;
 mod method_config;
 mod oidc;
+mod origin;
 mod policy;
 mod refusals;
 mod role;
@@ -20,6 +22,7 @@ mod rules;
 mod sign_in;
 mod template;
 mod token;
+mod usage;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -36,6 +39,7 @@ pub use authorize::{AuthorizationRequest, AuthorizedJson, decode_authorizations}
 pub use binding_rule::BindingRuleBody;
 pub use bootstrap::{BootstrapJson, BootstrapRequest, bootstrap_token, management_token};
 pub use builtin::{anonymous_token, builtin_policies};
+pub use credentials::{CredentialBody, CredentialsBody};
 pub use entries::{
     AclExplainRequest, AclExplanation, AclLink, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
     ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
@@ -46,6 +50,7 @@ pub use jwt::{InvalidClaims, JwtConfig};
 pub use login::{LoginBody, VerifiedLogin};
 pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD, METHOD_SECRETS, MethodSecret};
 pub use oidc::OidcConfig;
+pub use origin::{OriginBody, PersonBody};
 pub use policy::{POLICY_RULES_BYTES_MAX, PolicyBody, PolicyJson, PolicyListEntryJson, refuse_policy_delete};
 pub use refusals::{RefusalBody, RefusalsBody};
 pub use role::{RoleBody, RoleJson};
@@ -56,6 +61,7 @@ pub use sign_in::{
 };
 pub use template::preview_template;
 pub use token::{ExpandedTokenJson, NewTokenIds, TokenBody, TokenFilter, TokenJson, refuse_token_delete};
+pub use usage::{LastUse, SiteUsage, StrandedInstance, TokenDependent, TokenUsageBody, TokenUseBody, UsageQuery};
 
 /// Replaces a secret in responses to callers that may not write tokens.
 pub const HIDDEN: &str = "<hidden>";

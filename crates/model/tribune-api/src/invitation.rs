@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::Timestamp;
 use tribune_core::acl::{Invitation, InvitationStatus, InvitedRole};
 
+use crate::acl::OriginBody;
 use crate::timestamp::format_rfc3339;
 
 pub use code::{INVITATION_ADDRESSES_MAX, INVITATION_BYTES_MAX, InvalidInvitation, InvitationCode};
@@ -48,6 +49,9 @@ pub struct InvitationBody {
     pub create_time: String,
     /// The expiration time, in RFC 3339 format.
     pub expiration_time: String,
+    /// Who made it, or `None` if that is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<OriginBody>,
     /// The encoded [`InvitationCode`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub code: String,
@@ -73,6 +77,7 @@ impl InvitationBody {
             last_user: invitation.last_user.to_string(),
             create_time: format_rfc3339(invitation.created),
             expiration_time: format_rfc3339(invitation.expires),
+            origin: OriginBody::of(&invitation.origin),
             code: String::new(),
         }
     }

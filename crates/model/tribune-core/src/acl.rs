@@ -16,6 +16,7 @@ mod delegation;
 mod grants;
 mod host;
 mod host_operator;
+mod host_tokens;
 mod invitation;
 mod jwt;
 mod kubernetes;
@@ -42,6 +43,7 @@ pub use grants::{
 pub use host::{EnrolledHost, FormerHost, HostChange, HostCredential, HostEnd, HostPublicKey};
 pub(crate) use host_operator::HostOperator;
 pub use host_operator::agent_operator_rules;
+pub use host_tokens::{HeldToken, HostTokens};
 pub(crate) use invitation::INVITATION_RETENTION;
 pub use invitation::{
     AUTHORITIES_MAX, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal, HostApplicant, INVITATIONS_MAX,

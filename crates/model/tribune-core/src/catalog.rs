@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use crate::acl::{DefaultPolicy, RefusalCount, TokenSecret};
+use crate::acl::{AclId, DefaultPolicy, RefusalCount, TokenSecret};
 use crate::agent_command::AgentCommand;
 use crate::authority::Authority;
 use crate::call_error::CallError;
@@ -160,6 +160,12 @@ pub trait Authorizer: Send + Sync + 'static {
 
     /// Returns the recent permission denials decided on this node.
     fn refusals(&self) -> Vec<RefusalCount> {
+        Vec::new()
+    }
+
+    /// Returns the tokens that were used on this server since the last call, with the start of the hour of that use. A
+    /// token in steady use is returned at least once per hour, provided that this is called every few seconds.
+    fn take_uses(&self) -> Vec<(AclId, Timestamp)> {
         Vec::new()
     }
 

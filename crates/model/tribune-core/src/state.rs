@@ -68,6 +68,7 @@ pub use acl::{
 pub use catalog::LIVENESS_CHECK;
 pub use catalog_index::{CatalogCounts, CheckClass, NodeClass};
 pub use changed_names::{CatalogPosition, ChangedNames};
+pub use degradation::DENIED_CHECK_OUTPUT;
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
 pub use kv::ChangedKey;

@@ -16,6 +16,12 @@ impl From<SystemTime> for Timestamp {
 }
 
 impl Timestamp {
+    /// Returns the start of the hour.
+    #[must_use]
+    pub fn start_of_hour(self) -> Self {
+        Self(self.0 - self.0 % 3_600_000)
+    }
+
     /// Adds `span`, saturating at the maximum timestamp.
     pub fn saturating_add(self, span: Duration) -> Self {
         let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);

@@ -15,4 +15,4 @@ mod service;
 pub use mirrored_catalogs::MirroredCatalogs;
 pub use resolver::ServerResolver;
 pub use response::{bounded_response, encoded_response, relay_refusal, result_response};
-pub use service::{CallerPageReceiver, RpcService, ServiceClientObserver, call_kind};
+pub use service::{CallerPageReceiver, RpcService, ServiceClientObserver, TokenUsageKeeper, call_kind};

@@ -6,6 +6,7 @@ mod client_report;
 mod lookup;
 mod provisional;
 mod slice;
+mod token_usage;
 
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ use tribune_rpc::{NodeCall, NodeCaller};
 pub use self::call_kind::call_kind;
 pub use self::client_report::{CallerPageReceiver, ServiceClientObserver};
 use self::lookup::LookupSender;
+pub use self::token_usage::TokenUsageKeeper;
 use crate::resolver::ServerResolver;
 use crate::response::{
     agent_refusal, bounded_response, encoded_response, failure_response, refuse_caller, relay_refusal, result_response,
@@ -48,6 +50,7 @@ pub struct RpcService {
     resolver: ServerResolver,
     client_observer: ServiceClientObserver,
     caller_receiver: CallerPageReceiver,
+    token_usage: Option<Arc<dyn TokenUsageKeeper>>,
 }
 
 impl RpcService {
@@ -70,6 +73,7 @@ impl RpcService {
             resolver,
             client_observer: Arc::new(|_, _, _, _| {}),
             caller_receiver: Arc::new(|_, _| None),
+            token_usage: None,
         }
     }
 
@@ -194,6 +198,7 @@ impl RpcService {
                 let request = decode_message(&forwarded.body)?;
                 Box::pin(self.handle_lookup(request, authority, LookupSender::OtherDatacenter)).await
             }
+            NodeCall::TokenUsage => self.handle_token_usage(&forwarded.body).await,
             call => self.handle_locally(call, forwarded).await,
         }
     }
@@ -285,6 +290,8 @@ impl RpcService {
                 | NodeCall::KvCopy
                 | NodeCall::CopyCallers
                 | NodeCall::ReadCallers
+                | NodeCall::TokenUses
+                | NodeCall::TokenUsage
                 | NodeCall::Prefetch
                 | NodeCall::SliceCopy
                 | NodeCall::AclCopy

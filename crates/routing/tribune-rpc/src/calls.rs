@@ -6,6 +6,7 @@
 mod client;
 mod messages;
 mod table;
+mod token_usage;
 
 mod changed_names;
 mod client_report;
@@ -26,6 +27,7 @@ pub use messages::{
 };
 pub use provisional::{ProvisionalReply, ProvisionalRequest, RemoteProvisionalCatalog};
 pub use table::{CallRequest, CallSpec, NodeCall, NodeCaller, RetryClass};
+pub use token_usage::TokenUsageRequest;
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.
 pub const RESPONSE_BYTES_MAX: usize = 32 << 20;

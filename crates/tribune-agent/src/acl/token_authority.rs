@@ -30,6 +30,17 @@ impl TokenAuthorities {
         self.of_secret(secret).await
     }
 
+    /// Returns the secret with which a registration is written.
+    pub(crate) fn secret_of(&self, token: &SyncToken) -> TokenSecret {
+        let purpose = match token {
+            SyncToken::Client(Some(secret)) => return secret.clone(),
+            SyncToken::Client(None) => AgentTokenPurpose::Default,
+            SyncToken::File => AgentTokenPurpose::ConfigFileServiceRegistration,
+            SyncToken::Agent => AgentTokenPurpose::Agent,
+        };
+        self.tokens.load().for_use(purpose)
+    }
+
     async fn of_secret(&self, secret: TokenSecret) -> Result<Authority, AuthorizeError> {
         if self.is_server { self.authorizer.authorize(&secret).await } else { Ok(Authority::Bearer(secret)) }
     }
@@ -45,14 +56,7 @@ impl SyncAuthorizer for TokenAuthorities {
     }
 
     fn writer<'a>(&'a self, token: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
-        Box::pin(async move {
-            match token {
-                SyncToken::Client(Some(secret)) => self.of_secret(secret.clone()).await,
-                SyncToken::Client(None) => self.of(AgentTokenPurpose::Default).await,
-                SyncToken::File => self.of(AgentTokenPurpose::ConfigFileServiceRegistration).await,
-                SyncToken::Agent => self.of(AgentTokenPurpose::Agent).await,
-            }
-        })
+        Box::pin(async move { self.of_secret(self.secret_of(token)).await })
     }
 
     /// A server needs no token for its node, which the leader registers without one too.

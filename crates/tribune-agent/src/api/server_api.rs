@@ -12,6 +12,7 @@ use futures::future::join_all;
 use http::{Request, Response};
 use http_body_util::Full;
 use tokio::time::Instant;
+use tribune_api::acl::{SiteUsage, StrandedInstance, UsageQuery};
 use tribune_api::ca::CaStatusBody;
 use tribune_api::callers::CallersBody;
 use tribune_api::clients::RequestedServiceBody;
@@ -47,6 +48,7 @@ use crate::membership;
 use crate::server::ServerAgent;
 use crate::server::disk_usage::measure_disk_usage;
 use crate::setup::is_setup_pending;
+use crate::token_usage::ask_other_datacenters;
 
 /// Maximum response size of a forwarded call, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -165,6 +167,22 @@ impl ServerOperations for ServerApi {
 
     fn list_callers<'a>(&'a self, service: &'a FoldedName, timeout: Duration) -> BoxFuture<'a, CallersBody> {
         Box::pin(self.callers.list_callers(&self.server.local, service, timeout))
+    }
+
+    fn token_usage<'a>(&'a self, query: &'a UsageQuery) -> BoxFuture<'a, SiteUsage> {
+        Box::pin(self.server.token_usage.list(query, |_| true))
+    }
+
+    fn remote_token_usage<'a>(&'a self, query: &'a UsageQuery) -> BoxFuture<'a, Vec<SiteUsage>> {
+        Box::pin(async move {
+            let transport = self.federation.as_ref().map(|federation| federation.forwarder.datacenter_transport());
+            let status = self.federation_status(false).await;
+            ask_other_datacenters(transport.as_deref(), &status, query).await
+        })
+    }
+
+    fn stranded_instances(&self) -> BoxFuture<'_, Vec<StrandedInstance>> {
+        Box::pin(self.server.token_usage.list_stranded())
     }
 
     fn gossip_key_stage(&self) -> Option<GossipKeyStage> {

@@ -153,7 +153,7 @@ impl LookupReports {
         let send = |page: CallerPage, known_run: Option<u64>| async move {
             // A server of version 0.1 reads only the counts, and returns no receipt. This goes when its support ends.
             let counts = if known_run.is_none() { page.rows.iter().filter_map(to_old_count).collect() } else { vec![] };
-            let report = ClientReport { node: self.log.node.clone(), counts, page: Some(page) };
+            let report = ClientReport { node: self.log.node.clone(), counts, page: Some(page), tokens: None };
             let authority = self.authorizer.reader();
             anyhow::Ok(self.uplink.report_lookups(&report, &authority).await?)
         };
@@ -249,12 +249,12 @@ impl CallerLog {
 }
 
 /// Returns the other members of the Raft cluster, which unlike those in gossip cannot be forged.
-pub(super) fn other_servers(own: &LocalServer) -> Vec<ServerInfo> {
+pub(crate) fn other_servers(own: &LocalServer) -> Vec<ServerInfo> {
     own.replica.cluster().servers.into_iter().map(|it| it.server).filter(|it| it.id != own.own_info.id).collect()
 }
 
 /// Returns whether a member runs version 0.1. This goes when support for that version ends.
-pub(super) fn keeps_no_record(member: &GossipMember) -> bool {
+pub(crate) fn keeps_no_record(member: &GossipMember) -> bool {
     membership::release(member).starts_with("0.1.")
 }
 

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -46,6 +47,8 @@ pub(crate) struct SavedCallers {
     /// `None` unless the agent continues an earlier count.
     pub(super) counted_since: Option<Timestamp>,
     pub(super) is_damaged: bool,
+    /// Whether the last agent on this data directory has kept its records, unlike version 0.1.
+    pub(crate) follows_recorded_run: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,9 +65,10 @@ impl SavedCallers {
         let path = data_dir.join(CALLERS_FILE);
         let file = CallerFile { path: path.clone(), node_id: node_id.to_owned(), saved: Mutex::default() };
         let mut saved = Self { file: Some(file), ..Self::default() };
-        match read_file(&path) {
+        match read_file::<CallerFileContent>(&path) {
             Ok(Some(content)) if content.node_id == node_id => {
                 saved.rows = content.rows;
+                saved.follows_recorded_run = !has_run_unrecorded(data_dir, &path);
                 saved.counted_since = is_continuous(data_dir, &path).then_some(content.counted_since);
             }
             // `tribune reset` of version 0.1 leaves the file of an earlier node.
@@ -157,7 +161,8 @@ pub(super) async fn keep_saved(log: &Arc<CallerLog>) {
     }
 }
 
-fn read_file(path: &Path) -> anyhow::Result<Option<CallerFileContent>> {
+/// Reads a file of this format. Returns `None` if it does not exist.
+pub(crate) fn read_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read?,
@@ -167,7 +172,8 @@ fn read_file(path: &Path) -> anyhow::Result<Option<CallerFileContent>> {
     Ok(Some(rmp_serde::from_slice(content)?))
 }
 
-fn write_file(path: &Path, content: &CallerFileContent) -> anyhow::Result<()> {
+/// Replaces a file of this format.
+pub(crate) fn write_file(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
     let mut bytes = vec![0; 4];
     rmp_serde::encode::write_named(&mut bytes, content)?;
     let checksum = crc32fast::hash(&bytes[4..]);
@@ -177,17 +183,24 @@ fn write_file(path: &Path, content: &CallerFileContent) -> anyhow::Result<()> {
 
 /// Returns whether the agent has been counting, or stopped only briefly, since it last touched the file.
 fn is_continuous(data_dir: &Path, file: &Path) -> bool {
-    let modified = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
     let Some(touched) = modified(file) else { return false };
-    let is_later = |time: SystemTime, by| time.duration_since(touched).is_ok_and(|passed| passed > by);
-    let others = [RAFT_DIR, GOSSIP_DIR].into_iter().flat_map(|name| fs::read_dir(data_dir.join(name))).flatten();
-    let last_use = others.flatten().filter_map(|entry| modified(&entry.path())).max();
-    // A rollback to version 0.1 shows in the files that it has written.
-    if last_use.is_some_and(|time| is_later(time, UNRECORDED_RUN_MIN)) || is_later(SystemTime::now(), PAUSE_MAX) {
+    if has_run_unrecorded(data_dir, file) || touched.elapsed().is_ok_and(|passed| passed > PAUSE_MAX) {
         info!("counting callers anew because this agent has not kept its record for a while");
         return false;
     }
     true
+}
+
+/// A rollback to version 0.1 shows in the files that it has written.
+fn has_run_unrecorded(data_dir: &Path, file: &Path) -> bool {
+    let Some(touched) = modified(file) else { return true };
+    let others = [RAFT_DIR, GOSSIP_DIR].into_iter().flat_map(|name| fs::read_dir(data_dir.join(name))).flatten();
+    let last_use = others.flatten().filter_map(|entry| modified(&entry.path())).max();
+    last_use.is_some_and(|time| time.duration_since(touched).is_ok_and(|passed| passed > UNRECORDED_RUN_MIN))
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().and_then(|it| it.modified()).ok()
 }
 
 #[cfg(test)]

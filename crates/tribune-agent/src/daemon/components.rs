@@ -85,6 +85,7 @@ impl Components {
             data_dir: data_dir.as_ref(),
             probe_credentials: &security.probe_credentials,
             is_rehearsal: security.is_rehearsal(),
+            follows_recorded_run: saved_callers.follows_recorded_run,
             request_runtime: &request_runtime,
         };
         let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;

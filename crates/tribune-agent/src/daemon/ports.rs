@@ -177,6 +177,7 @@ pub(super) fn start_node_ports(
         .with_client_observer(Arc::new(move |service, address, program, count| {
             of_caches.count_cached(service, address, program, count);
         }))
+        .with_token_usage(server.token_usage.clone())
         .with_caller_receiver(Arc::new(move |agent, page| of_agents.receive_report(agent, page)));
     let context = NodeListenerContext {
         settings: &settings,

@@ -55,6 +55,7 @@ use crate::setup_completion::SetupCompletion;
 use crate::supervisor::ServiceRuntime::{Consensus, Requests};
 use crate::supervisor::StopPhase::{Joining, Leading, Serving};
 use crate::supervisor::Supervisor;
+use crate::token_usage::host_report::{HostReportTarget, HostTokenReports};
 use crate::watch::ConfiguredWatches;
 
 /// Hands each service its own inputs, and starts it.
@@ -86,6 +87,7 @@ impl ServiceList<'_> {
         self.start_tokens(list);
         self.start_catalog_sync(list);
         self.start_callers(list);
+        self.start_token_usage(list);
         self.start_diagnosis(list);
         self.start_takeover(list);
     }
@@ -396,6 +398,30 @@ impl ServiceList<'_> {
                 list.service("lookup reports", Requests, Serving).graceful(|stop| reports.run(stop));
             }
         }
+    }
+
+    fn start_token_usage(&self, list: &mut Supervisor) {
+        let Self { node, shared, settings, .. } = self;
+        if !settings.acl.enabled {
+            return;
+        }
+        let target = match &node.role {
+            RunningRole::Server(server, _) => {
+                let usage = server.token_usage.clone();
+                let takeover = shared.takeover.status();
+                list.service("token usage", Requests, Leading).graceful(|stop| usage.run(takeover, stop));
+                HostReportTarget::OwnRecord(server.token_usage.clone())
+            }
+            RunningRole::Client(uplink) => HostReportTarget::Servers(uplink.clone()),
+        };
+        let reports = HostTokenReports {
+            node: node.record.name.clone(),
+            local_agent: node.local_agent.clone(),
+            tokens: node.tokens.clone(),
+            authorities: node.authorities.clone(),
+            target,
+        };
+        list.service("token reports", Requests, Serving).endless(reports.run());
     }
 
     fn start_diagnosis(&self, list: &mut Supervisor) {

@@ -84,6 +84,7 @@ impl FactReader {
         responses.autopilot = Some(AutopilotState { gossip_key, ..AutopilotState::new(&report, &state) });
         responses.acl_replication = self.server.acl_replication().map(AclReplicationBody::from);
         responses.ca = self.server.ca_status();
+        responses.stranded = self.server.stranded_instances().await;
         responses.hosts =
             Some(state.acl().hosts().map(|host| EnrolledHostBody::new(host, state.acl(), view)).collect());
         responses.invitations = Some(state.acl().invitations().map(|it| InvitationBody::new(it, now)).collect());

@@ -110,7 +110,7 @@ fn token_for_dns(secret: &TokenSecret, is_primary: bool, now: Timestamp) -> AclO
         auth_method: None,
         created: now,
         expires: None,
-        origin: Default::default(),
+        origin: tribune_core::acl::CredentialOrigin::root("acl.kubernetes"),
     })
 }
 

@@ -195,6 +195,9 @@ impl RpcServer {
                 encode_message(&Box::pin(self.agent.give_second_opinion(&request)).await)
             }
             NodeCall::CopyCallers | NodeCall::ReadCallers => Box::pin(self.share_callers(call, request)).await,
+            NodeCall::TokenUses => {
+                encode_message(&self.agent.token_usage.page_after(read_message(call, request).await?))
+            }
             NodeCall::Certificate | NodeCall::HttpsCertificate | NodeCall::AgentAccess => {
                 self.issuer()?.respond(call, request).await
             }
@@ -220,6 +223,7 @@ impl RpcServer {
             | NodeCall::Feed
             | NodeCall::KvCopy
             | NodeCall::RootReport
+            | NodeCall::TokenUsage
             | NodeCall::AclCopy
             | NodeCall::AclVersion => return Ok(self.rpc_service.handle_call(request).await.into_response()),
         };

@@ -9,6 +9,7 @@ mod lint;
 mod object;
 mod object_arguments;
 mod object_text;
+mod offboard;
 mod policy;
 mod role;
 mod setup;
@@ -16,6 +17,7 @@ mod status;
 mod template_arguments;
 mod templated_policy;
 mod token;
+mod token_usage;
 mod why;
 
 use tribune_client::acl::TokenEntry;
@@ -32,6 +34,7 @@ pub(super) enum AclCommand {
     BindingRule(binding_rule::AclBindingRuleCommand),
     Bootstrap(bootstrap::AclBootstrapArguments),
     Lint(lint::AclLintArguments),
+    Offboard(offboard::AclOffboardArguments),
     #[command(subcommand)]
     Policy(policy::AclPolicyCommand),
     #[command(subcommand)]
@@ -52,6 +55,7 @@ pub(super) fn run(command: &AclCommand) -> CommandResult {
         AclCommand::BindingRule(command) => binding_rule::run(command),
         AclCommand::Bootstrap(arguments) => bootstrap::run(arguments),
         AclCommand::Lint(arguments) => lint::run(arguments),
+        AclCommand::Offboard(arguments) => offboard::run(arguments),
         AclCommand::Policy(command) => policy::run(command),
         AclCommand::Role(command) => role::run(command),
         AclCommand::SetAgentToken(arguments) => agent_token::run(arguments),

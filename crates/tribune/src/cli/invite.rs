@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use serde_json::json;
+use tribune_client::acl::OriginBody;
 use tribune_client::invitation::{self, EnrolledHostBody, InvitationBody, InvitationRequestBody};
 use tribune_core::acl::InvitationStatus;
 
@@ -188,9 +189,10 @@ fn format_invitations(invitations: &[InvitationBody]) -> String {
             format!("{restricted}{} {}{replacing}{}", invitation.role, invitation.datacenter, invitation.replace);
         let uses = format!("{}/{}", invitation.uses, invitation.max_uses);
         let InvitationBody { id, status, expiration_time, last_user, .. } = invitation;
-        row([id.as_str(), role.trim_end(), status, &uses, expiration_time, last_user])
+        let maker = OriginBody::describe(invitation.origin.as_ref());
+        row([id.as_str(), role.trim_end(), status, &uses, expiration_time, last_user, &maker])
     });
-    format_table(&["ID", "Role", "Status", "Uses", "Expires", "Last used by"], rows)
+    format_table(&["ID", "Role", "Status", "Uses", "Expires", "Last used by", "Made by"], rows)
 }
 
 #[cfg(test)]
@@ -224,11 +226,12 @@ mod tests {
     #[test]
     fn invitations_are_listed_in_aligned_columns() {
         let used = InvitationBody { uses: 1, last_user: "web-1".to_owned(), ..example("client", "", 10) };
-        let restricted = InvitationBody { restricted: true, ..example("datacenter", "dc2", 1) };
+        let origin = Some(OriginBody { maker: "ci".to_owned(), ..OriginBody::default() });
+        let restricted = InvitationBody { restricted: true, origin, ..example("datacenter", "dc2", 1) };
         let expected = "\
-ID  Role                       Status  Uses  Expires               Last used by
-id  client                     open    1/10  2026-01-01T00:00:00Z  web-1
-id  restricted datacenter dc2  open    0/1   2026-01-01T00:00:00Z  -
+ID  Role                       Status  Uses  Expires               Last used by  Made by
+id  client                     open    1/10  2026-01-01T00:00:00Z  web-1         unknown
+id  restricted datacenter dc2  open    0/1   2026-01-01T00:00:00Z  -             ci
 ";
         assert_eq!(format_invitations(&[used, restricted]), expected);
     }

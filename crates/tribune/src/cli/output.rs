@@ -1,7 +1,7 @@
 //! Command output: columns, JSON and error messages. Data goes to standard output, everything else to standard error.
 
 use std::future;
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
@@ -112,6 +112,17 @@ pub(super) fn note_missing_results(noun: &str, count: usize, is_filtered: bool) 
         eprintln!("No {noun} found. With ACLs, only those that the token may read are listed.");
         super::connection::suggest_sudo();
     }
+}
+
+/// Asks a question, if there is a user at a terminal who can see it. Returns whether the answer is yes.
+pub(super) fn confirm(question: &str) -> anyhow::Result<bool> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(false);
+    }
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 /// Builds a row for [`align_columns`].

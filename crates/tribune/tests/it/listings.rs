@@ -70,7 +70,9 @@ fn acl_lists_have_one_row_per_object() {
     assert_eq!(node.run("acl token create -description=ci -role-name=dev -node-identity=n:dc1 -local").code, 0);
     let tokens = node.run("acl token list -format=table").out;
     assert!(tokens.starts_with("AccessorID  ") && tokens.lines().count() == 4 && !tokens.contains(ROOT), "{tokens}");
-    assert!(squeeze(&tokens).contains(" ci local never role:dev, node:n\n"), "{tokens}");
+    let own_row = squeeze(tokens.lines().find(|line| line.contains(" ci ")).unwrap());
+    assert!(own_row.contains(" ci local never Initial Management Token ("), "{tokens}");
+    assert!(own_row.trim_end().ends_with(") never role:dev, node:n"), "{tokens}");
     assert!(squeeze(&node.run("acl role list -format=table").out).ends_with(" dev - service:web\n"));
     assert!(squeeze(&node.run("acl policy list -format=table").out).contains(" global-management all "));
     assert!(node.run("acl token list").out.starts_with("AccessorID:  "), "pipes get Consul's format");

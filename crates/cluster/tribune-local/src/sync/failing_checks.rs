@@ -2,33 +2,33 @@
 //! expired token would keep a dead instance healthy in the catalog.
 //!
 //! The agent's token may be powerful, so it is used only for degradations: it never registers a service or a new check
-//! (other than maintenance) and never reports a recovery.
+//! (other than maintenance) and never reports a recovery. Such a check cannot pass again, so its output says that
+//! instead of a result that would soon be outdated.
 
 use tracing::{debug, warn};
-use tribune_core::state::NodeView;
+use tribune_core::check::is_maintenance_check;
+use tribune_core::state::{DENIED_CHECK_OUTPUT, NodeView};
 use tribune_core::{Authority, CallError, Check, CommandOutcome, HealthStatus, Registration, SyncTarget, reconcile};
 
 use crate::agent_state::AgentState;
 use crate::sync_authorizer::SyncToken;
 
 impl AgentState {
-    /// Writes the checks of a denied registration whose status is worse than in the catalog. The caller must retry on
-    /// error.
+    /// Writes the checks of a denied registration that fail here or in the catalog. The caller must retry on error.
     pub(super) async fn report_failing_checks(
         &self,
         target: &dyn SyncTarget,
         reader: &Authority,
         denied: &Registration,
     ) -> Result<(), CallError> {
-        let failing: Vec<&Check> = denied.checks.iter().filter(|check| check.status != HealthStatus::Passing).collect();
-        if failing.is_empty() {
+        if denied.checks.is_empty() {
             return Ok(());
         }
 
         let state = target.read_node(&denied.node.name.folded(), reader).await?;
         let Some(node) = state.view(reader).node(denied.node.name.as_str()) else { return Ok(()) };
         let sees_all = matches!(reader, Authority::Unrestricted);
-        let degradations: Vec<Check> = failing.into_iter().filter_map(|it| degradation(node, sees_all, it)).collect();
+        let degradations: Vec<Check> = denied.checks.iter().filter_map(|it| degradation(node, sees_all, it)).collect();
 
         // One command each, so that a check that is denied does not hold back the others.
         for check in degradations {
@@ -48,15 +48,25 @@ impl AgentState {
     }
 }
 
-/// Returns the part of a failing check that the agent's token may write, if any.
+/// Returns what the agent's token may write about a denied check, if anything.
 fn degradation(node: NodeView<'_>, sees_all: bool, check: &Check) -> Option<Check> {
-    let check = match node.check(check.id.as_str()).map(|stored| &stored.check.value) {
+    let stored = node.check(check.id.as_str()).map(|stored| &stored.check.value);
+    let mut failing = match stored {
         Some(stored) if stored.service_id != check.service_id => return None,
-        Some(stored) => Check { status: check.status, output: check.output.clone(), ..stored.clone() },
+        Some(stored) => Check { status: check.status.max(stored.status), ..stored.clone() },
         None => check.clone(),
     };
+    if failing.status == HealthStatus::Passing {
+        return None;
+    }
+    if !is_maintenance_check(check.id.as_str()) {
+        failing.output = DENIED_CHECK_OUTPUT.into();
+    }
+    if let Some(stored) = stored {
+        return (failing != *stored).then_some(failing);
+    }
     // The instance is missing, or the agent's token may not read it. In neither case can that token write more than a
     // degradation, so the servers decide.
     let is_unseen = !sees_all && check.service_id.as_ref().is_some_and(|id| node.instance(id.as_str()).is_none());
-    (is_unseen || node.is_degraded_by(&check)).then_some(check)
+    (is_unseen || node.is_degraded_by(&failing)).then_some(failing)
 }

@@ -7,7 +7,7 @@ use tribune_core::acl::{
     AccessLevel, AclChange, AclId, AclObject, AclPolicy, AclToken, DefaultPolicy, Grants, Resource, Rights, Rule,
     TokenSecret,
 };
-use tribune_core::state::AccessScope;
+use tribune_core::state::{AccessScope, DENIED_CHECK_OUTPUT};
 use tribune_core::{
     AgentCommand, Authority, Catalog, Check, CheckId, Command, CommandOutcome, DatacenterName, Registration, Timestamp,
     TokenAuthority,
@@ -107,6 +107,10 @@ async fn node_token_may_only_degrade_checks_on_its_node() {
         (&own, registration(check("alive", Warning)), true),
         (&own, registration(Check { output: "refused".into(), ..check("alive", Critical) }), true),
         (&own, registration(check("alive", Warning)), false),
+        (&own, registration(Check { output: "other".into(), ..check("alive", Critical) }), false),
+        (&other, registration(Check { output: DENIED_CHECK_OUTPUT.into(), ..check("alive", Critical) }), false),
+        (&own, registration(Check { output: DENIED_CHECK_OUTPUT.into(), ..check("alive", Warning) }), false),
+        (&own, registration(Check { output: DENIED_CHECK_OUTPUT.into(), ..check("alive", Critical) }), true),
         (&own, registration(check("alive", Passing)), false),
         (&own, registration(check("_service_maintenance:web-1", Critical)), true),
     ] {

@@ -9,7 +9,7 @@ use maud::{Html, html};
 use serde_json::json;
 use tracing::debug;
 use tribune_api::QueryParameters;
-use tribune_api::acl::{AclLink, ExpandedTokenEntry, GrantsEntry, HIDDEN, TokenEntry};
+use tribune_api::acl::{AclLink, ExpandedTokenEntry, GrantsEntry, HIDDEN, OriginBody, TokenEntry, TokenUsageBody};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 
@@ -47,6 +47,16 @@ fn scope(token: &TokenEntry) -> &'static str {
     if token.local { "This datacenter" } else { "Global" }
 }
 
+/// Adds the origins and the last uses, which stay unknown if the servers do not tell them. Returns why uses may be
+/// missing.
+async fn annotate(request: &PageRequest, tokens: &mut [TokenEntry]) -> Html {
+    let usage: TokenUsageBody = read(request, ApiTarget::new("/v1/tribune/acl/usage")).await.unwrap_or_default();
+    for token in tokens {
+        usage.annotate(token);
+    }
+    html! { @if !usage.gaps.is_empty() { p.note { "Later uses may be missing: " (usage.gaps.join("; ")) "." } } }
+}
+
 fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Html {
     let token = &expanded.token;
     let details = html! {
@@ -54,6 +64,8 @@ fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Html {
             dt { "Accessor ID" } dd { code { (token.accessor_id) } }
             dt { "Scope" } dd { (scope(token)) }
             dt { "Expires" } dd { (expiry(token, request.now)) }
+            dt { "Made by" } dd { (OriginBody::describe(token.origin.as_ref())) }
+            dt { "Last used" } dd { (token.describe_last_use()) }
             dt { "Permissions from" } dd { (grants::list(&token.grants, request)) }
         } }
     };
@@ -69,8 +81,9 @@ fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Html {
 
 /// Renders the tokens that match an API filter, such as `policy=ID`.
 pub(super) async fn users(request: &PageRequest, filter: &str, id: &str) -> Result<Html, ApiFailure> {
-    let tokens: Vec<TokenEntry> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
-    let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(request, tokens)) } };
+    let mut tokens: Vec<TokenEntry> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
+    let gaps = annotate(request, &mut tokens).await;
+    let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(request, tokens)) (gaps) } };
     Ok(panel("Tokens", html! {}, body))
 }
 
@@ -80,13 +93,16 @@ pub(super) async fn list(request: PageRequest) -> Response {
             Err(failure) if failure.status == StatusCode::FORBIDDEN => return Ok(own_token(&request).await),
             tokens => tokens?,
         };
+        let gaps = annotate(&request, &mut tokens).await;
         let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
         tokens.retain(|it| {
-            it.description.to_lowercase().contains(&search_term) || it.accessor_id.starts_with(&search_term)
+            it.description.to_lowercase().contains(&search_term)
+                || it.accessor_id.starts_with(&search_term)
+                || it.origin.as_ref().is_some_and(|origin| origin.to_string().to_lowercase().contains(&search_term))
         });
         let body = html! {
-            form.filters { (filter_field(&request, "Filter by description or accessor", &[])) }
-            section.panel { (table(&request, tokens)) }
+            form.filters { (filter_field(&request, "Filter by description, accessor or maker", &[])) }
+            section.panel { (table(&request, tokens)) (gaps) }
         };
         Ok(list_page(&request, "tokens", Some("Create token"), body).await)
     };
@@ -98,12 +114,14 @@ fn table(request: &PageRequest, mut tokens: Vec<TokenEntry>) -> Html {
     let pages = Pages::of(request, tokens.len(), PAGE_LINES);
     html! {
         table.list.stacked {
-            thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th.wide { "Scope" } th.wide { "Expires" } } }
+            thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th { "Made by" } th { "Last used" } th.wide { "Scope" } th.wide { "Expires" } } }
             tbody { @for token in &tokens[pages.range()] {
                 tr data-key={ "token " (token.accessor_id) } {
                     td { a.row-link href=(request.link(&["access", "tokens", &token.accessor_id])) { (display_name(token)) } }
                     td.wide { code.muted title=(token.accessor_id) { (token.accessor_id.chars().take(8).collect::<String>()) } }
                     td.fill { (grants::list(&token.grants, request)) }
+                    td { (OriginBody::describe(token.origin.as_ref())) }
+                    td { (token.describe_last_use()) }
                     td.wide.one-piece { (scope(token)) }
                     td.wide.one-piece { (expiry(token, request.now)) }
                 }
@@ -155,10 +173,13 @@ async fn is_own(request: &PageRequest, token: &TokenEntry) -> bool {
 }
 
 pub(super) async fn show(request: PageRequest) -> Response {
-    let expanded = match load(&request).await {
+    let mut expanded = match load(&request).await {
         Ok(expanded) => expanded,
         Err(failure) => return respond(&request, Err(failure)).await,
     };
+    if request.name() != NEW {
+        annotate(&request, std::slice::from_mut(&mut expanded.token)).await;
+    }
     let token = &expanded.token;
     // Only the URL still says after Back which version the restored input is based on.
     if request.name() != NEW && request.query.has_flag("edit") && editor::base_version(&request).is_none() {

@@ -20,15 +20,16 @@ mod role;
 mod sign_in;
 mod template;
 mod token;
+mod usage;
 
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use tribune_api::acl::ACL_DISABLED;
+use tribune_api::acl::{ACL_DISABLED, ACL_NOT_FOUND};
 use tribune_api::{ApiError, Layout};
-use tribune_core::acl::{Access, AclChange, AclId, AclKey, AclObject, Resource};
+use tribune_core::acl::{ANONYMOUS_TOKEN, Access, AclChange, AclId, AclKey, AclObject, CredentialOrigin, Resource};
 use tribune_core::state::{AccessScope, AclTable};
 use tribune_core::{Command, Timestamp, Topic, Versioned};
 use uuid::Uuid;
@@ -51,9 +52,14 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .merge(explain::routes())
         .merge(expulsion::routes())
         .merge(refusals::routes())
+        .merge(usage::routes())
         .merge(admission::routes())
         .merge(login::routes());
-    routes.route_layer(from_fn(require_access_control)).merge(invitation::routes()).merge(ca_rotation::routes())
+    routes
+        .route_layer(from_fn(require_access_control))
+        .merge(invitation::routes())
+        .merge(ca_rotation::routes())
+        .merge(usage::status_routes())
 }
 
 /// Rejects every request if ACLs are disabled.
@@ -65,10 +71,20 @@ async fn require_access_control(request: Request, next: Next) -> Response {
 }
 
 impl Authorized<ServerContext> {
-    /// Stores an object and renders it as stored.
+    /// Returns the origin of a credential that the caller makes.
+    async fn origin_of_offspring(&self) -> Result<CredentialOrigin, Error> {
+        let state = self.dc.replica.confirmed_state().await?;
+        let Some(accessor) = token::own_accessor(&self.authority).filter(|own| *own != ANONYMOUS_TOKEN) else {
+            return Ok(CredentialOrigin::root("a caller without a token"));
+        };
+        let caller = state.acl().token(&accessor).ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
+        Ok(caller.origin_of_offspring())
+    }
+
+    /// Stores an object and renders it as stored. The caller becomes the origin of a new token or auth method.
     async fn put_acl_object<R>(
         &self,
-        object: AclObject,
+        mut object: AclObject,
         is_new: bool,
         layout: Layout,
         render: R,
@@ -77,6 +93,15 @@ impl Authorized<ServerContext> {
         R: FnOnce(&Versioned<AclObject>, &AclTable, Layout) -> Result<Vec<u8>, ApiError>,
     {
         let key = object.key();
+        let is_made = match &object {
+            AclObject::Token(token) => is_new && token.auth_method.is_none(),
+            // An auth method is also updated as a new object.
+            AclObject::AuthMethod(_) => self.dc.replica.confirmed_state().await?.acl().object(&key).is_none(),
+            _ => false,
+        };
+        if is_made {
+            object.replace_origin(self.origin_of_offspring().await?);
+        }
         self.apply(Command::Acl(Box::new(AclChange::Put { object, is_new }))).await?;
         let state = self.state_after_write().await;
         let stored = state.acl().object(&key).ok_or_else(written_but_unreadable)?;

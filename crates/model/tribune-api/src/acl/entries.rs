@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::origin::OriginBody;
+use super::usage::LastUse;
 use crate::decode::or_default;
 
 /// A token.
@@ -50,6 +52,12 @@ pub struct TokenEntry {
     /// Whether the token belongs to Consul's legacy ACL system. Present only in lists from old Consul versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub legacy: Option<bool>,
+    /// Who made it. Servers send this only for the tokens of people, and `TokenUsageBody::annotate` adds it for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<OriginBody>,
+    /// Its last use, once `TokenUsageBody::annotate` has added it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_use: Option<LastUse>,
 }
 
 impl std::fmt::Debug for TokenEntry {

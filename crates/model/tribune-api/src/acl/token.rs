@@ -10,6 +10,7 @@ use tribune_core::state::{AccessScope, AclTable, GrantSource};
 use tribune_core::{Timestamp, Versioned};
 
 use super::grants::{GrantOwner, GrantsBody, IdentitiesJson, LinkBody};
+use super::origin::OriginBody;
 use super::policy::ExpandedPolicyJson;
 use super::role::RoleJson;
 use super::template::synthetic_policy;
@@ -83,6 +84,9 @@ pub struct TokenJson<'a> {
     hash: String,
     create_index: u64,
     modify_index: u64,
+    /// Only for the tokens of people, so that all others have exactly Consul's fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    origin: Option<OriginBody>,
 }
 
 /// A token with its policies and roles expanded (`?expanded`).
@@ -108,6 +112,8 @@ impl TokenBody {
     /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("Token", body, |fields| {
+            // Only servers set these, but clients send back what they have read.
+            fields.skip_fields(&["Origin", "LastUse"])?;
             Ok(Self {
                 accessor: fields.take_text(&["AccessorID"])?,
                 secret: Some(fields.take_text(&["SecretID"])?).filter(|text| !text.is_empty()).map(TokenSecret::new),
@@ -330,6 +336,7 @@ impl<'a> TokenJson<'a> {
             hash: content_hash(&(&token.description, &token.roles, &token.grants)),
             create_index: stored.created.0,
             modify_index: stored.modified.0,
+            origin: if token.person().is_some() { OriginBody::of(&token.origin) } else { None },
         })
     }
 

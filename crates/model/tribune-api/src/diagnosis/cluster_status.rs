@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
 use super::{AgentFinding, IdleConsulStatus, Problem, ProblemKind, QuotaStatus};
+use crate::acl::StrandedInstance;
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
@@ -107,6 +108,9 @@ pub struct ClusterStatus {
     pub webhook_elsewhere: Option<String>,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
+    /// The instances whose token is gone.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stranded: Vec<StrandedInstance>,
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_invitations: Option<usize>,

@@ -77,6 +77,7 @@ const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failu
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
 const KV_REPLICATION: StatusQuery = StatusQuery::new("tribune/kv-replication", "the replicated keys");
 const LEASES: StatusQuery = StatusQuery::new("tribune/leases", "the leases");
+const STRANDED: StatusQuery = StatusQuery::new("tribune/stranded", "the instances without a token");
 const NODES: StatusQuery = StatusQuery::new("catalog/nodes", "the nodes").stale().with("unmonitored", "");
 const LIVENESS: StatusQuery =
     StatusQuery::checks("health/state/any", "the nodes that gossip monitors", ("CheckID", LIVENESS_CHECK));
@@ -149,6 +150,7 @@ impl StatusResponses {
         self.traffic_rules = fetched.optional(TRAFFIC).unwrap_or_default();
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
+        self.stranded = fetched.optional(STRANDED).unwrap_or_default();
         // A frozen copy is also among the findings.
         self.kv_replication = fetched.optional(KV_REPLICATION).unwrap_or_default();
         self.invitations = fetched.optional(INVITATIONS);
@@ -191,7 +193,7 @@ impl StatusResponses {
     async fn choose_queries(&self, source: &impl StatusSource) -> Vec<StatusQuery> {
         let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, TRAFFIC, SINCE, KV_REPLICATION];
         if self.has_leader {
-            queries.extend([ACL_REPLICATION, LEASES, NODES]);
+            queries.extend([ACL_REPLICATION, LEASES, STRANDED, NODES]);
         }
         if self.has_leader || self.is_remote {
             queries.push(StatusQuery::AUTOPILOT);

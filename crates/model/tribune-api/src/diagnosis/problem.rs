@@ -144,6 +144,8 @@ pub enum ProblemKind {
     LeaseOverdue,
     /// ACLs keep an agent's node, services or checks out of the catalog.
     RegistrationBlocked,
+    /// The token of an instance was deleted or has expired, so its host cannot update it.
+    InstanceTokenGone,
     /// An agent ignores a part of its configuration.
     ConfigIgnored,
     /// An agent could not load its configuration, so it would not start again.

@@ -12,6 +12,7 @@ use super::{
     AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, QuotaStatus, ServerStatus,
 };
 use crate::GoDuration;
+use crate::acl::StrandedInstance;
 use crate::agent::{
     AgentFacts, AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG,
     RELOAD_FAILED_TAG, SHORTAGE_TAG, WAN_BLOCKED_TAG, ZONE_TAG,
@@ -78,6 +79,8 @@ pub struct StatusResponses {
     pub kv_replication: KvReplicationBody,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
+    /// The instances whose token is gone.
+    pub stranded: Vec<StrandedInstance>,
     /// The invitations.
     pub invitations: Option<Vec<InvitationBody>>,
     /// The enrolled hosts.
@@ -145,6 +148,7 @@ impl From<StatusResponses> for ClusterStatus {
             findings: findings(&members, responses.agent.as_ref()),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             leases: responses.leases,
+            stranded: responses.stranded,
             open_invitations: invitations.as_ref().map(|all| all.iter().filter(|it| it.is_open()).count()),
             invitations: invitations.unwrap_or_default(),
             enrolled_hosts: hosts.map(|hosts| hosts.iter().filter(|host| !host.absent).count()),

@@ -105,6 +105,7 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
     diagnosis.check_findings();
     diagnosis.check_reloads();
     diagnosis.check_leases();
+    diagnosis.check_instance_tokens();
     diagnosis.check_services();
     diagnosis.check_traffic_rules();
     diagnosis.check_critical_checks();

@@ -149,6 +149,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/callers"                       SERVER  [Needs(Node, Read)] served_by: LocalServer, filter: Discovery;
     "/v1/tribune/maintenance"                   CACHED  [ByName];
     "/v1/tribune/lease/{*node}"                 CACHED  [ByName];
+    "/v1/tribune/stranded"                      SERVER  [ByName] reuse: Never, filter: Discovery;
     "/v1/tribune/leases"                        CACHED  [ByName] filter: Discovery;
     "/v1/tribune/servers"                       CACHED  [ByName] filter: ByResource(Node);
     "/v1/tribune/state-size"                    SERVER  [OPERATOR_READ];
@@ -256,6 +257,8 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/acl/refusals"                  CACHED  [ACL_READ];
     "/v1/tribune/hosts"                         CACHED  [ACL_READ];
     "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];
+    "/v1/tribune/acl/usage"                     SERVER  [ACL_READ] reuse: Never;
+    "/v1/tribune/acl/credentials"               SERVER  [ACL_WRITE] reuse: Never;
     "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never;
     "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never;
     "/v1/tribune/backup-secret"                 SERVER  [ACL_WRITE] reuse: Never, wan: Closed;

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::object::AclId;
+use super::object::{ANONYMOUS_TOKEN, AclId, AclObject, AclToken};
 
 /// Maximum number of ancestors in an origin. Only a token that replaces itself again and again has more.
 pub const ANCESTORS_MAX: usize = 16;
@@ -73,5 +73,71 @@ impl CredentialOrigin {
         }
         let is_partial = self.is_partial || self.is_unknown() || is_too_long;
         Self { person: self.person.clone(), ancestors, is_partial, ..Self::root(description) }
+    }
+}
+
+impl AclToken {
+    /// Returns the recorded origin, or else what the token itself tells about it.
+    pub fn known_origin(&self) -> CredentialOrigin {
+        if !self.origin.is_unknown() {
+            return self.origin.clone();
+        }
+        if self.accessor == ANONYMOUS_TOKEN {
+            return CredentialOrigin::root("built in");
+        }
+        let of_login = |method: &SmolStr| CredentialOrigin::root(&format!("auth method {method}"));
+        self.auth_method.as_ref().map(of_login).unwrap_or_default()
+    }
+
+    /// Returns the origin of a credential that this token makes.
+    pub fn origin_of_offspring(&self) -> CredentialOrigin {
+        self.known_origin().descend(&self.accessor, &self.description)
+    }
+}
+
+impl AclObject {
+    /// Replaces the origin, if objects of this kind have one, and returns the previous one.
+    pub fn replace_origin(&mut self, origin: CredentialOrigin) -> CredentialOrigin {
+        let stored = match self {
+            Self::Token(token) => &mut token.origin,
+            Self::Invitation(invitation) => &mut invitation.origin,
+            Self::AuthMethod(method) => &mut method.origin,
+            Self::Admission(admission) => &mut admission.origin,
+            Self::Policy(_) | Self::Role(_) | Self::BindingRule(_) => return CredentialOrigin::default(),
+        };
+        std::mem::replace(stored, origin)
+    }
+
+    /// Removes the origin, and returns it.
+    pub(crate) fn take_origin(&mut self) -> CredentialOrigin {
+        self.replace_origin(CredentialOrigin::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(number: u8) -> AclId {
+        AclId::from_bytes([number; 16])
+    }
+
+    #[test]
+    fn a_long_descent_keeps_its_person_and_both_ends() {
+        let person = Person { method: "company".into(), subject: "1".into(), name: "user1@example.com".into() };
+        let mut origin = CredentialOrigin { person: Some(person.clone()), ..CredentialOrigin::default() };
+        for generation in 1..=40 {
+            origin = origin.descend(&id(generation), &"é".repeat(1000));
+            assert_eq!(origin.is_partial, usize::from(generation) > ANCESTORS_MAX);
+        }
+        let kept: Vec<AclId> = (33..=40).rev().chain((1..=8).rev()).map(id).collect();
+        assert_eq!((origin.person, origin.ancestors), (Some(person), kept));
+        assert_eq!(origin.maker.chars().count(), MAKER_CHARACTERS_MAX);
+    }
+
+    #[test]
+    fn what_descends_from_an_unknown_origin_is_partial() {
+        assert!(CredentialOrigin::default().descend(&id(1), "").descend(&id(2), "").is_partial);
+        assert!(!CredentialOrigin::root("the bootstrap").descend(&id(1), "").is_partial);
     }
 }

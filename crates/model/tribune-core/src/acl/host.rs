@@ -5,6 +5,7 @@ use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
 use super::change::AclChange;
+use super::credential_origin::CredentialOrigin;
 use super::grants::{Grants, NodeIdentity, PolicyTemplate, TemplatedPolicy};
 use super::object::{AclId, AclToken};
 use super::stored_secret::{SecretHash, StoredSecret};
@@ -116,7 +117,7 @@ impl EnrolledHost {
             auth_method: None,
             created: now,
             expires: None,
-            origin: Default::default(),
+            origin: CredentialOrigin::root("the setup of its host"),
         }
     }
 }

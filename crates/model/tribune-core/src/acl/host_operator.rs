@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use sha2::{Digest, Sha256};
 
+use super::credential_origin::CredentialOrigin;
 use super::grants::Grants;
 use super::host::EnrolledHost;
 use super::object::{AclId, AclObject, AclPolicy, AclToken, TokenSecret};
@@ -61,7 +62,7 @@ impl HostOperator {
             auth_method: None,
             created: Timestamp(0),
             expires: None,
-            origin: Default::default(),
+            origin: CredentialOrigin::root("its host"),
         };
         Self { token: Versioned { value: AclObject::Token(token), created: Index(0), modified: Index(0) }, policy }
     }

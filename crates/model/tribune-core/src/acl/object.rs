@@ -208,6 +208,11 @@ pub struct AclToken {
 }
 
 impl AclToken {
+    /// Returns whether the token has not expired at `now`.
+    pub fn is_valid(&self, now: Timestamp) -> bool {
+        self.expires.is_none_or(|expires| now < expires)
+    }
+
     /// Returns the person who signed in for this token, or from whose login it descends. Only the token of the login
     /// itself has an [`auth_method`](Self::auth_method).
     pub fn person(&self) -> Option<&Person> {

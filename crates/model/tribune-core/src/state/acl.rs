@@ -201,7 +201,20 @@ impl AclTable {
             let host = self.host(self.secrets.get(&SecretHash::of(&host_secret))?)?;
             return self.token(&HostOperator::accessor_of(&host.id));
         }
-        self.token(self.secrets.get(&SecretHash::of(secret))?)
+        self.token_by_hash(&SecretHash::of(secret))
+    }
+
+    /// Returns the token whose secret has this hash, even if it has expired.
+    pub fn token_by_hash(&self, hash: &SecretHash) -> Option<&AclToken> {
+        self.token(self.secrets.get(hash)?)
+    }
+
+    /// Returns the stored tokens that have not expired at `now`.
+    pub fn valid_tokens(&self, now: Timestamp) -> impl Iterator<Item = &AclToken> {
+        self.kind_from(AclKey::Token(AclId::MIN)).filter_map(move |object| {
+            let AclObject::Token(token) = &object.value else { return None };
+            token.is_valid(now).then_some(token)
+        })
     }
 
     /// An auth method by its name, in any letter case.
@@ -425,10 +438,8 @@ impl StateChange<'_> {
     }
 
     fn put_acl_object(&mut self, object: &AclObject) {
+        let Some(object) = &self.settle_origin(object.clone()) else { return };
         let old = self.state.acl.object(&object.key());
-        if old.is_some_and(|old| old.value == *object) {
-            return;
-        }
         let before = self.state.acl.cursor();
         let is_creation = old.is_none();
         let created = old.map_or(self.index, |old| old.created);
@@ -438,6 +449,23 @@ impl StateChange<'_> {
             self.state.acl.secrets_hashed = Index(0);
         }
         self.note_acl_change(before, object.key(), is_creation);
+    }
+
+    /// Gives an object without an origin that of the one it replaces. Returns `None` if they differ in nothing else: a
+    /// server of version 0.1 sees no change then, so no index may rise.
+    fn settle_origin(&mut self, mut object: AclObject) -> Option<AclObject> {
+        let Some(mut stored) = self.state.acl.object(&object.key()).cloned() else { return Some(object) };
+        let recorded = stored.value.take_origin();
+        let given = object.take_origin();
+        if stored.value != object {
+            object.replace_origin(if given.is_unknown() { recorded } else { given });
+            return Some(object);
+        }
+        if !given.is_unknown() && given != recorded {
+            stored.value.replace_origin(given);
+            self.state.acl.insert_object(stored);
+        }
+        None
     }
 
     fn copy_acl_objects(&mut self, put: &[AclObject], removed: &[AclKey]) {
@@ -493,7 +521,7 @@ impl State {
     /// Resolves a token for a datacenter at `now`, or returns `None` if it is unknown or expired. Callers without a
     /// token get the rights of the anonymous token, which need not exist.
     pub fn authorize(&self, secret: &TokenSecret, scope: &AccessScope, now: Timestamp) -> Option<TokenAuthority> {
-        let token = self.acl.token_by_secret(secret).filter(|token| token.expires.is_none_or(|expires| now < expires));
+        let token = self.acl.token_by_secret(secret).filter(|token| token.is_valid(now));
         let is_anonymous = *secret == TokenSecret::ANONYMOUS;
         if token.is_none() && !is_anonymous {
             return None;

@@ -64,6 +64,10 @@ impl State {
             Authority::Token(_) => CommandAuthorizer { state: self, authority },
         };
         match command {
+            // Version 0.1 applies no degradation that keeps the status, so this one is an ordinary registration.
+            Command::Register(registration) if self.only_explains_denial(registration) => {
+                checker.write_node(&registration.node.name).or_else(|_| checker.register(registration))
+            }
             Command::Register(registration) => checker.register(registration),
             Command::Degrade(registration) => checker.write_node(&registration.node.name),
             Command::Deregister(Deregistration { node, target }) => {

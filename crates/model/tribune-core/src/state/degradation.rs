@@ -3,12 +3,31 @@
 //! An agent may write these with its own token when a registration's token no longer works. That grants nothing new: a
 //! token with node write access can already remove everything on the node.
 
-use super::NodeView;
 use super::catalog::StateChange;
+use super::{NodeView, State};
 use crate::authority::Authority;
 use crate::check::SERVICE_MAINTENANCE_PREFIX;
 use crate::command::{CommandRefusal, Registration};
 use crate::model::{Check, HealthStatus};
+
+/// Replaces the output of a failing check that its agent may no longer write, because that output would be outdated.
+pub const DENIED_CHECK_OUTPUT: &str = "its token is gone, expired or denied: register it again with a valid token";
+
+impl State {
+    /// Returns whether a registration only sets the outputs of failing checks to [`DENIED_CHECK_OUTPUT`].
+    pub(super) fn only_explains_denial(&self, registration: &Registration) -> bool {
+        if !registration.has_only_failing_checks() {
+            return false;
+        }
+        let Some(node) = self.view(&Authority::Unrestricted).node(registration.node.name.as_str()) else {
+            return false;
+        };
+        registration.checks.iter().all(|check| {
+            let Some(stored) = node.check(check.id.as_str()) else { return false };
+            *check == Check { output: DENIED_CHECK_OUTPUT.into(), ..stored.check.value.clone() }
+        })
+    }
+}
 
 impl Registration {
     /// Returns whether this writes only non-passing checks, as a degradation must.

@@ -296,8 +296,8 @@ impl State {
             .chain(self.topic_records())
     }
 
-    /// Returns the records without tombstones, floors, the ACL journal and the session keys of copies. Versions may
-    /// retain different numbers of them, and no stored value depends on them.
+    /// Returns the records without tombstones, floors, the ACL journal, the origins of credentials and the session keys
+    /// of copies. Versions may retain different numbers of them, and no stored value depends on them.
     pub fn records_without_tombstones(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let floor = Index::default();
         self.records().filter_map(move |record| match record {
@@ -308,6 +308,10 @@ impl State {
                 Some(SnapshotRecord::Leasing { key_floor: floor, session_floor: floor, node_floor: floor, term })
             }
             SnapshotRecord::Topic(topic, _) if self.is_absent(&topic) => None,
+            SnapshotRecord::Acl(mut object) => {
+                object.value.take_origin();
+                Some(SnapshotRecord::Acl(object))
+            }
             SnapshotRecord::AclJournal(_) => None,
             SnapshotRecord::KvReplication(record) if record.has_session_keys() => None,
             other => Some(other),

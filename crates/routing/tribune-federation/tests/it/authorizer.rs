@@ -255,7 +255,7 @@ async fn a_report_of_lookups_requires_write_access_to_the_node() {
             program: program.into(),
         };
         let counts = vec![(client("DNS"), 2), (client("datacenter dc2"), 2)];
-        let report = tribune_rpc::calls::ClientReport { node, counts, page: None };
+        let report = tribune_rpc::calls::ClientReport { node, counts, page: None, tokens: None };
         assert_eq!(uplink.report_lookups(&report, &token).await.is_ok(), !expected.is_empty());
         assert_eq!(reports.try_iter().collect::<String>(), expected);
     }

@@ -400,7 +400,7 @@ fn endless_body() -> Body {
 #[tokio::test(start_paused = true)]
 async fn every_call_refuses_other_callers_before_reading_its_body() {
     use DatacenterTrust::{NotAdded, Restricted, Trusted};
-    use NodeCall::{AclCopy, AclVersion, Feed, KvCopy, Lookup, Ping, RootReport};
+    use NodeCall::{AclCopy, AclVersion, Feed, KvCopy, Lookup, Ping, RootReport, TokenUsage};
 
     let world = World::default();
     let gateway = slow_gateway(&world);
@@ -412,7 +412,7 @@ async fn every_call_refuses_other_callers_before_reading_its_body() {
         ("dc3,dc1", Restricted, vec![]),
         ("dc1", NotAdded, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
         ("dc3,dc1", NotAdded, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
-        ("dc1", Trusted, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup, AclVersion]),
+        ("dc1", Trusted, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup, AclVersion, TokenUsage]),
     ] {
         world.topology("dc2").set_trust("dc1", trust);
         for call in NodeCall::ALL {

@@ -49,6 +49,9 @@ impl RpcService {
         let report: ClientReport = decode_message(body)?;
         let permitted = caller.require(Resource::Node, report.node.as_str(), Access::Write);
         permitted.map_err(|denied| ForwardError::Denied(denied.to_string()))?;
+        if let Some(tokens) = report.tokens {
+            return self.handle_host_tokens(&report.node, tokens);
+        }
         if let Some(page) = report.page {
             return bounded_response(encode_message(&(self.caller_receiver)(&report.node, page))?);
         }

@@ -150,6 +150,8 @@ node_calls! {
     CopyCallers: "/rpc/copy-callers", SERVERS, Read, MIB;
     /// Returns what the server's record of callers has about a service.
     ReadCallers: "/rpc/read-callers", SERVERS, Read, KIB;
+    /// Returns a page of the changes to the server's record of the use of tokens.
+    TokenUses: "/rpc/token-uses", SERVERS, Read, KIB;
 
     /// Returns the server's ID.
     Identity: "/rpc/identity", NODES, Read, KIB;
@@ -161,7 +163,7 @@ node_calls! {
     TakeoverCommand: "/rpc/takeover-command", NODES, Write, 64 * KIB;
     /// Returns the copies of Nacos instances that a client agent is about to register. A batch of the longest IDs fits.
     InstanceCopies: "/rpc/instance-copies", NODES, Read, MIB;
-    /// Reports the service lookups that a client agent has received.
+    /// Reports the service lookups that a client agent has received, or the tokens that it holds.
     ReportClients: "/rpc/clients", NODES, Write, REPORTED_CLIENTS_MAX * KIB;
     /// Proposes a write command.
     Propose: "/rpc/propose", NODES, Write, 8 * MIB;
@@ -187,6 +189,8 @@ node_calls! {
     KvCopy: "/rpc/kv-copy", DATACENTERS, Watch, 16 * KIB, relayed, internal;
     /// Reads the version of another datacenter's ACL objects, before a promotion.
     AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
+    /// Reads when global tokens were last used in another datacenter, and what depends on one of them there.
+    TokenUsage: "/rpc/token-usage", &[Datacenter(Trusted)], Read, KIB, relayed;
     /// Reports the new root of the caller's datacenter. The longest history of the largest roots fits.
     RootReport: "/rpc/root-report", DATACENTERS, Read, 256 * KIB, relayed, internal;
     /// Tells the other servers of a datacenter which remote services to cache.

@@ -154,9 +154,9 @@ impl<S: ObjectSelector> ReadArguments<S> {
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct DeleteArguments<S: clap::Args> {
     #[command(flatten)]
-    selector: S,
+    pub(super) selector: S,
     #[command(flatten)]
-    scope: ScopeArguments,
+    pub(super) scope: ScopeArguments,
 }
 
 impl<S: ObjectSelector> DeleteArguments<S> {
@@ -175,7 +175,7 @@ pub(in crate::cli) struct ListArguments {
     #[arg(long)]
     meta: bool,
     #[command(flatten)]
-    scope: ScopeArguments,
+    pub(super) scope: ScopeArguments,
 }
 
 impl ListArguments {
@@ -184,13 +184,20 @@ impl ListArguments {
     }
 
     pub(super) fn run_with<T: ManagedObject>(&self, query: tribune_client::ApiQuery<Vec<T>>) -> CommandResult {
-        let objects = self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), query)?;
+        self.print(&self.fetch(query)?)
+    }
+
+    pub(super) fn fetch<T: ManagedObject>(&self, query: tribune_client::ApiQuery<Vec<T>>) -> anyhow::Result<Vec<T>> {
+        self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), query)
+    }
+
+    pub(super) fn print<T: ManagedObject>(&self, objects: &[T]) -> CommandResult {
         let default = if io::stdout().is_terminal() && !self.meta { "table" } else { "pretty" };
         let format = match self.format.as_deref().unwrap_or(default) {
             "table" => return succeed_with(format_table(T::COLUMNS, objects.iter().map(T::cells))),
             "json" => FormatName::Json,
             _ => FormatName::Pretty,
         };
-        ObjectFormat { format, meta: self.meta }.print_list(&objects)
+        ObjectFormat { format, meta: self.meta }.print_list(objects)
     }
 }

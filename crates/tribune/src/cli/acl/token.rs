@@ -3,7 +3,7 @@
 use anyhow::bail;
 use jiff::Timestamp;
 use tribune_api::GoDuration;
-use tribune_client::acl::{self, ExpandedTokenEntry, GrantsEntry, TokenEntry};
+use tribune_client::acl::{self, ExpandedTokenEntry, GrantsEntry, OriginBody, TokenEntry};
 
 use super::grants::{
     AppendedGrantArguments, GrantArguments, GrantUpdate, RoleLinkArguments, check_no_overlap, summarize_grants,
@@ -12,17 +12,18 @@ use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
 use super::template_arguments::{TemplateArguments, TemplateUpdateArguments};
+use super::token_usage;
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, row};
+use crate::cli::output::{CommandResult, printable, row};
 
 /// Manages tokens.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclTokenCommand {
     Clone(TokenCloneArguments),
     Create(TokenCreateArguments),
-    /// Deletes a token. It becomes invalid immediately.
+    /// Deletes a token. It becomes invalid immediately. Warns of the instances, agents and queries that used it.
     Delete(DeleteArguments<ByAccessor>),
-    /// Lists all tokens.
+    /// Lists all tokens, with who made each and the hour of its last use in any datacenter.
     List(ListArguments),
     Read(TokenReadArguments),
     Update(TokenUpdateArguments),
@@ -133,8 +134,10 @@ pub(super) fn run(command: &AclTokenCommand) -> CommandResult {
     match command {
         AclTokenCommand::Clone(arguments) => clone(arguments),
         AclTokenCommand::Create(arguments) => create(arguments),
-        AclTokenCommand::Delete(arguments) => arguments.run::<TokenEntry>(),
-        AclTokenCommand::List(arguments) => arguments.run::<TokenEntry>(),
+        AclTokenCommand::Delete(arguments) => {
+            token_usage::delete(&arguments.scope, &arguments.selector.find::<TokenEntry>(&arguments.scope)?)
+        }
+        AclTokenCommand::List(arguments) => token_usage::list(arguments),
         AclTokenCommand::Read(arguments) => read(arguments),
         AclTokenCommand::Update(arguments) => update(arguments),
     }
@@ -188,6 +191,8 @@ fn update(arguments: &TokenUpdateArguments) -> CommandResult {
     let TokenUpdateArguments { id, description, grants, roles, appended, templates, merge, format, scope } = arguments;
     let id = object::determine_id_for_update::<TokenEntry>(scope, id)?;
     let mut token: TokenEntry = object::read_current(scope, &id)?;
+    // A primary of version 0.1 rejects the field. This goes when support for that version ends.
+    token.origin = None;
     set_if_given(&mut token.description, description);
     let mut given = grants.resolve(scope)?;
     given.roles = roles.resolve(scope)?;
@@ -203,7 +208,8 @@ impl ManagedObject for TokenEntry {
     const NOUN: &'static str = "token";
     const ID_FLAG: &'static str = "accessor-id";
     const ALIASES: &'static [(&'static str, &'static str)] = &[("anonymous", object::ANONYMOUS_ID)];
-    const COLUMNS: &'static [&'static str] = &["AccessorID", "Description", "Scope", "Expires", "Grants"];
+    const COLUMNS: &'static [&'static str] =
+        &["AccessorID", "Description", "Scope", "Expires", "Made by", "Last used", "Grants"];
 
     fn cells(&self) -> Vec<String> {
         let scope = if self.local { "local" } else { "global" };
@@ -211,7 +217,9 @@ impl ManagedObject for TokenEntry {
             Some(time) => time.parse::<Timestamp>().map_or_else(|_| time.clone(), |time| format!("{time:.0}")),
             None => "never".to_owned(),
         };
-        row([&self.accessor_id, &self.description, scope, &expires, &summarize_grants(&self.grants)])
+        let maker = printable(&OriginBody::describe(self.origin.as_ref()));
+        let grants = summarize_grants(&self.grants);
+        row([&self.accessor_id, &self.description, scope, &expires, &maker, &self.describe_last_use(), &grants])
     }
 }
 
@@ -227,6 +235,10 @@ impl PrintableObject for TokenEntry {
         let text = text.field("Local", self.local).field_if_set("Auth Method", method);
         let text = text.time("Create Time", self.create_time.as_deref());
         let text = text.time("Expiration Time", self.expiration_time.as_deref()).field_if_set("Legacy", self.legacy);
+        // Consul tells neither, and its output stays as it is.
+        let is_told = self.origin.is_some() || self.last_use.is_some();
+        let text = text.field_if_set("Made By", is_told.then(|| OriginBody::describe(self.origin.as_ref())));
+        let text = text.field_if_set("Last Used", self.last_use);
         text.meta_if(meta, &self.hash, self.create_index, self.modify_index).grants(&self.grants)
     }
 }

@@ -5,6 +5,8 @@ use clap::Command;
 /// Command lines without `tribune`. Each is shown in the help of the command that it runs.
 const EXAMPLES: &[&str] = &[
     "acl bootstrap",
+    "acl offboard -dry-run user1@example.com",
+    "acl offboard -force 5f6a4fa9",
     "acl policy create -name=billing -rules=@billing.hcl",
     "acl policy read -name=billing",
     "acl role create -name=oncall -policy-name=billing",

@@ -8,7 +8,6 @@ mod history;
 mod plan;
 mod write;
 
-use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -82,7 +81,7 @@ pub(super) fn run(arguments: &KvRestoreArguments) -> CommandResult {
 
         let mut missed = plan.count_unrestored();
         if plan.writes().next().is_some() {
-            if !arguments.yes && !ask_to_proceed()? {
+            if !arguments.yes && !crate::cli::output::confirm("Make these changes?")? {
                 return end_incomplete(arguments.explain_no_change());
             }
             missed += Box::pin(write::apply_plan(&client, &plan)).await?;
@@ -156,15 +155,4 @@ async fn make_plan(client: &Client, prefix: &str, arguments: &KvRestoreArguments
 
     let consent = RestoreConsent { overwrites: arguments.overwrite, prunes: arguments.prune };
     KeyRestorePlan::new(prefix, earlier, present.value, consent)
-}
-
-/// Asks the user, if there is one at a terminal.
-fn ask_to_proceed() -> anyhow::Result<bool> {
-    if !io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    eprint!("Make these changes? [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -10,7 +10,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -112,7 +111,10 @@ impl InstanceDrain<'_> {
         } else if !self.arguments.force {
             return Ok(LastInstanceRule::Withdraw);
         }
-        ensure!(self.arguments.force || ask_to_drain()?, "To drain it anyway, pass -force.");
+        ensure!(
+            self.arguments.force || crate::cli::output::confirm("Drain it anyway?")?,
+            "To drain it anyway, pass -force."
+        );
         Ok(LastInstanceRule::Proceed)
     }
 
@@ -262,15 +264,4 @@ async fn read_service_ttls(client: &Client) -> Option<ServiceTtls> {
         Some((name, u32::try_from(ttl.as_secs()).ok()?))
     };
     configured.into_iter().map(in_seconds).collect()
-}
-
-/// Asks the user, if there is one at a terminal.
-fn ask_to_drain() -> anyhow::Result<bool> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(false);
-    }
-    eprint!("Drain it anyway? [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -61,7 +61,7 @@ async fn create_invitation(
         expires: code.expires,
         is_revoked: false,
         replaces: request.replaces.into(),
-        origin: Default::default(),
+        origin: context.origin_of_offspring().await?,
     };
     let body = InvitationBody { code: code.encode(), ..InvitationBody::new(&invitation, created) };
     let change = AclChange::Put { object: AclObject::Invitation(invitation), is_new: true };

@@ -37,10 +37,6 @@ pub(super) fn new_token_ids() -> NewTokenIds {
     NewTokenIds { accessor: new_acl_id(), secret: TokenSecret::new(Uuid::new_v4().to_string()) }
 }
 
-fn is_valid(token: &AclToken, now: Timestamp) -> bool {
-    token.expires.is_none_or(|expires| now < expires)
-}
-
 /// Returns the accessor ID of the caller's token.
 pub(super) fn own_accessor(caller: &Authority) -> Option<AclId> {
     match caller {
@@ -51,7 +47,7 @@ pub(super) fn own_accessor(caller: &Authority) -> Option<AclId> {
 
 /// Returns a token unless it is missing or expired.
 pub(super) fn find_token<'a>(acl: &'a AclTable, accessor: &AclId, now: Timestamp) -> Option<&'a AclToken> {
-    acl.token(accessor).filter(|token| is_valid(token, now))
+    acl.token(accessor).filter(|token| token.is_valid(now))
 }
 
 /// The secrets that are visible to a caller with `acl:write`.
@@ -105,7 +101,7 @@ async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Respon
     let list = move |view: View<'_>, layout| {
         let acl = view.state().acl();
         let tokens = acl.objects().filter_map(|stored| match &stored.value {
-            AclObject::Token(token) if is_valid(token, now) && filter.matches(token) => {
+            AclObject::Token(token) if token.is_valid(now) && filter.matches(token) => {
                 TokenJson::from_stored(stored, acl, secrets.include(token, view.authority()))
             }
             _ => None,
@@ -150,7 +146,7 @@ async fn respond_with_token(
         query.add_parameter("expanded", "");
     }
     let now = now();
-    if read.read_state().await?.acl().token(&accessor).is_some_and(|token| !is_valid(token, now)) {
+    if read.read_state().await?.acl().token(&accessor).is_some_and(|token| !token.is_valid(now)) {
         query.add_parameter("expired", "");
     }
 

@@ -26,6 +26,23 @@ impl Diagnosis<'_> {
         }
     }
 
+    /// Warns while an instance still passes, because it stays out of service after its next failure.
+    pub(super) fn check_instance_tokens(&mut self) {
+        for instances in self.status.stranded.chunk_by(|one, other| one.service == other.service) {
+            let service = &instances[0].service;
+            let names = list_names(instances.iter().map(|it| format!("{} on {}", it.service_id, it.node)).collect());
+            let what = format!(
+                "The token of {names} was deleted or has expired. Its host can still report a failure, but no recovery."
+            );
+            let name = if is_plain_name(service) { service } else { "SERVICE" };
+            let next = format!(
+                "Create a token with `sudo tribune acl token create -local -service-identity={name}` on a server. On \
+                 the host, register the instance again with it, or set it as `token` in its definition and reload."
+            );
+            self.warn(Kind::InstanceTokenGone, service, &what, &next);
+        }
+    }
+
     pub(super) fn check_critical_checks(&mut self) {
         let checks: Vec<_> = self.status.critical_checks.iter().filter(|it| !is_liveness_id(&it.check_id)).collect();
         let mut subjects = BTreeSet::new();
@@ -125,6 +142,21 @@ mod tests {
             let texts: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
             assert_eq!((texts, status.critical_checks.len()), (vec!["Node web1 is unreachable."], 1), "{ids:?}");
         }
+    }
+
+    #[test]
+    fn instances_without_a_token_are_one_warning_per_service() {
+        let instance = |(service, node): (&str, &str)| crate::acl::StrandedInstance {
+            service: service.into(),
+            node: node.into(),
+            service_id: service.into(),
+        };
+        let stranded = [("a; reboot", "n1"), ("web", "n1"), ("web", "n2")].map(instance).into();
+        let status = ClusterStatus { has_leader: true, stranded, ..Default::default() };
+        let problems = diagnose(&status, Timestamp::UNIX_EPOCH);
+        assert_eq!(subjects(&problems), ["a; reboot", "web"]);
+        assert!(problems[0].next.contains("-service-identity=SERVICE`") && !problems[0].is_critical());
+        assert!(problems[1].what.starts_with("The token of web on n1, web on n2 was deleted"));
     }
 
     #[test]

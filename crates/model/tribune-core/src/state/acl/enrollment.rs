@@ -10,9 +10,9 @@ use smol_str::SmolStr;
 
 use super::AclTable;
 use crate::acl::{
-    AclId, AclKey, AclObject, AclRefusal, Applicant, DatacenterAdmission, DatacenterApplicant, EnrolledHost,
-    Enrollment, EnrollmentRefusal, HostApplicant, HostCredential, INVITATION_RETENTION, INVITATIONS_MAX, Invitation,
-    InvitationStatus, InvitedRole,
+    AclId, AclKey, AclObject, AclRefusal, AclToken, Applicant, CredentialOrigin, DatacenterAdmission,
+    DatacenterApplicant, EnrolledHost, Enrollment, EnrollmentRefusal, HostApplicant, HostCredential,
+    INVITATION_RETENTION, INVITATIONS_MAX, Invitation, InvitationStatus, InvitedRole,
 };
 use crate::federation::FederationChange;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -194,18 +194,20 @@ impl StateChange<'_> {
             _ => return Ok(()),
         };
 
+        // Whoever joins keeps the origin of the invitation, which is deleted before long.
+        let origin = invitation.origin.clone();
         let last_user = enrollment.applicant.name().into();
         let used = Invitation { uses: invitation.uses + 1, last_user, ..invitation.clone() };
         self.put_acl_object(&AclObject::Invitation(used));
 
         match &enrollment.applicant {
-            Applicant::Host(host) => self.enroll_host(host, enrollment),
-            Applicant::Datacenter(site) => self.enroll_datacenter(site, enrollment),
+            Applicant::Host(host) => self.enroll_host(host, enrollment, origin),
+            Applicant::Datacenter(site) => self.enroll_datacenter(site, enrollment, origin),
         }
         Ok(())
     }
 
-    fn enroll_host(&mut self, applicant: &HostApplicant, enrollment: &Enrollment) {
+    fn enroll_host(&mut self, applicant: &HostApplicant, enrollment: &Enrollment, origin: CredentialOrigin) {
         let HostCredential { key, token } = &applicant.credential;
         if self.state.holder_of_own_name(applicant).is_none() {
             self.vacate_name(&applicant.node.folded());
@@ -215,10 +217,10 @@ impl StateChange<'_> {
             invitation: Some(enrollment.invitation.clone()),
             ..EnrolledHost::new_server(&applicant.node, key, self.index)
         };
-        self.add_host(host.token(&enrollment.datacenter, *token, enrollment.now), host);
+        self.add_host(AclToken { origin, ..host.token(&enrollment.datacenter, *token, enrollment.now) }, host);
     }
 
-    fn enroll_datacenter(&mut self, site: &DatacenterApplicant, enrollment: &Enrollment) {
+    fn enroll_datacenter(&mut self, site: &DatacenterApplicant, enrollment: &Enrollment, origin: CredentialOrigin) {
         if site.is_restricted {
             let pattern = site.name.as_str().into();
             self.change_federation(&FederationChange::Restrict { pattern, is_restricted: true });
@@ -230,7 +232,7 @@ impl StateChange<'_> {
         let admission = DatacenterAdmission::with_authorities(site.name.clone(), site.authorities.clone());
         let own =
             DatacenterAdmission::with_authorities(enrollment.datacenter.clone(), site.primary_authorities.clone());
-        self.put_acl_object(&AclObject::Admission(DatacenterAdmission { restriction_version, ..admission }));
+        self.put_acl_object(&AclObject::Admission(DatacenterAdmission { restriction_version, origin, ..admission }));
         let own = DatacenterAdmission { has_shared_ca: site.is_primary_ca_shared, ..own };
         self.put_acl_object(&AclObject::Admission(own.clone()));
         if own.has_shared_ca {

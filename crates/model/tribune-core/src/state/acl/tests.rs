@@ -261,3 +261,34 @@ fn an_admission_by_token_ends_with_the_token() {
     log.change(AclChange::Remove(vec![AclKey::Token(id(9))])).unwrap();
     assert_eq!(trusted(&log), [true, false, true]);
 }
+
+#[test]
+fn an_origin_outlives_updates_and_changes_nothing_that_servers_compare() {
+    let origin = crate::acl::CredentialOrigin::root("the bootstrap");
+    let plain = token(9, "s", &[]);
+    let renamed = AclToken { description: "renamed".to_owned(), ..plain.clone() };
+    let recorded = |token: &AclToken| AclToken { origin: origin.clone(), ..token.clone() };
+    let put = |state: &mut State, token: AclToken| {
+        let change = AclChange::Copy { put: vec![AclObject::Token(token)], removed: Vec::new() };
+        state.apply(Index(state.index().0 + 1), &crate::Command::Acl(Box::new(change)));
+    };
+
+    // The second state is that of version 0.1, which drops every origin. The third copies it late.
+    let mut states = [State::default(), State::default(), State::default()];
+    for tokens in [
+        [recorded(&plain), plain.clone(), plain.clone()],
+        [plain.clone(), plain.clone(), recorded(&plain)],
+        [renamed.clone(), renamed.clone(), renamed.clone()],
+    ] {
+        for (state, token) in states.iter_mut().zip(tokens) {
+            put(state, token);
+        }
+        for state in &states {
+            assert!(state.records_without_tombstones().eq(states[1].records_without_tombstones()));
+            assert_eq!(state.acl().checksum, states[1].acl().checksum);
+        }
+    }
+    for state in [&states[0], &states[2]] {
+        assert_eq!(state.acl().token(&id(9)), Some(&recorded(&renamed)));
+    }
+}
