@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_descends_from_an_unknown_origin_is_partial() {
+    fn a_descent_from_an_unknown_origin_is_partial() {
         assert!(CredentialOrigin::default().descend(&id(1), "").descend(&id(2), "").is_partial);
         assert!(!CredentialOrigin::root("the bootstrap").descend(&id(1), "").is_partial);
     }

@@ -18,7 +18,7 @@ use tribune_client::acl::{self, CredentialsBody, TokenEntry};
 use tribune_client::{Client, Error};
 
 use self::report::OffboardingReport;
-use self::search::{AccessFindings, AccessSearch, CredentialKind, FoundCredential, SiteSurvey};
+use self::search::{AccessFindings, AccessSearch, CredentialKind, CredentialSurvey, FoundCredential};
 use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::directory::site::{ApiSite, FederationSites, SITE_REQUESTS_MAX, SiteReach, describe_failure};
 use crate::cli::output::{CommandResult, OutputFormat, RequestDenied, confirm};
@@ -115,7 +115,7 @@ impl AccessRemoval<'_> {
     }
 
     /// Removes and searches until nothing is left that can be removed. Notes in `report` what is not finished.
-    async fn remove_all(&mut self, mut survey: SiteSurvey, report: &mut OffboardingReport) {
+    async fn remove_all(&mut self, mut survey: CredentialSurvey, report: &mut OffboardingReport) {
         let mut failures = BTreeMap::<String, String>::new();
         let mut deadline = Instant::now() + REPLICATION_PATIENCE;
         let mut rounds = 0;
@@ -175,8 +175,8 @@ async fn remove_one(site: &ApiSite, found: &FoundCredential) -> Result<(), Error
 }
 
 /// Reads the credentials of all datacenters. Fails if none has listed them.
-async fn take_survey(federation: &FederationSites) -> anyhow::Result<SiteSurvey> {
-    let mut survey = SiteSurvey { primary: federation.primary.clone(), ..SiteSurvey::default() };
+async fn take_survey(federation: &FederationSites) -> anyhow::Result<CredentialSurvey> {
+    let mut survey = CredentialSurvey { primary: federation.primary.clone(), ..CredentialSurvey::default() };
     for (site, outcome) in federation.sites.iter().zip(join_all(federation.sites.iter().map(read_site)).await) {
         match outcome {
             Ok(body) => drop(survey.sites.insert(site.name.clone(), body)),

@@ -522,6 +522,7 @@ mod tests {
             xds: None,
             preferred_zone: None,
             leases: Vec::new(),
+            stranded: Vec::new(),
             open_invitations: None,
             invitations: Vec::new(),
             missing_hosts: Vec::new(),

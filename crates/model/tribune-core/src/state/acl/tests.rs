@@ -263,7 +263,7 @@ fn an_admission_by_token_ends_with_the_token() {
 }
 
 #[test]
-fn an_origin_outlives_updates_and_changes_nothing_that_servers_compare() {
+fn an_origin_outlives_updates_and_changes_no_checksum() {
     let origin = crate::acl::CredentialOrigin::root("the bootstrap");
     let plain = token(9, "s", &[]);
     let renamed = AclToken { description: "renamed".to_owned(), ..plain.clone() };

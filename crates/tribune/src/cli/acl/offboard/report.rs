@@ -6,7 +6,7 @@ use serde::Serialize;
 use tribune_api::diagnosis::list_names;
 use tribune_client::acl::{OriginBody, TokenDependent};
 
-use super::search::{AccessFindings, CredentialKind, FoundCredential, Leaver, SiteSurvey};
+use super::search::{AccessFindings, CredentialKind, CredentialSurvey, FoundCredential, Leaver};
 use crate::cli::acl::token_usage::{format_dependents, format_unknown_dependents};
 use crate::cli::output::{format_table, printable, replace_controls, row};
 
@@ -36,7 +36,7 @@ pub(super) struct OffboardingReport {
 }
 
 impl OffboardingReport {
-    pub(super) fn new(leaver: Leaver, survey: &SiteSurvey, findings: &AccessFindings) -> Self {
+    pub(super) fn new(leaver: Leaver, survey: &CredentialSurvey, findings: &AccessFindings) -> Self {
         let mut report = Self {
             leaver,
             complete: false,
@@ -55,7 +55,7 @@ impl OffboardingReport {
     }
 
     /// Takes the result of a later search.
-    pub(super) fn update(&mut self, survey: &SiteSurvey, findings: &AccessFindings) {
+    pub(super) fn update(&mut self, survey: &CredentialSurvey, findings: &AccessFindings) {
         self.datacenters = survey.sites.keys().cloned().collect();
         self.staying.clone_from(&findings.staying);
         self.dependents.extend(findings.dependents.iter().cloned());
@@ -65,7 +65,7 @@ impl OffboardingReport {
     /// Adds a problem for each reason why something that the last search has found is still there.
     pub(super) fn note_remaining(
         &mut self,
-        survey: &SiteSurvey,
+        survey: &CredentialSurvey,
         findings: &AccessFindings,
         failures: &BTreeMap<String, String>,
     ) {

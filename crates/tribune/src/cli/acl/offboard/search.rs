@@ -15,7 +15,7 @@ const PREFIX_CHARACTERS_MIN: usize = 8;
 
 /// The credentials of the datacenters at one time.
 #[derive(Debug, Default)]
-pub(super) struct SiteSurvey {
+pub(super) struct CredentialSurvey {
     pub(super) primary: String,
     pub(super) sites: BTreeMap<String, CredentialsBody>,
     /// Which datacenters are missing, and why.
@@ -79,7 +79,7 @@ pub(super) struct AccessSearch {
     lineage: BTreeSet<String>,
 }
 
-impl SiteSurvey {
+impl CredentialSurvey {
     pub(super) fn has_primary(&self) -> bool {
         self.sites.contains_key(&self.primary)
     }
@@ -167,7 +167,7 @@ impl AccessFindings {
 
 impl AccessSearch {
     /// Determines who is meant by `who`. Fails if that is ambiguous, or if a token to keep would not be removed.
-    pub(super) fn new(who: &str, keep: &[String], survey: &SiteSurvey) -> anyhow::Result<Self> {
+    pub(super) fn new(who: &str, keep: &[String], survey: &CredentialSurvey) -> anyhow::Result<Self> {
         let leaver = identify(who, &survey.credentials())?;
         let lineage = if let Leaver::Token(accessor) = &leaver { [accessor.clone()].into() } else { BTreeSet::new() };
         let mut search = Self { leaver, kept: BTreeSet::new(), lineage };
@@ -180,7 +180,7 @@ impl AccessSearch {
         Ok(search)
     }
 
-    pub(super) fn find(&mut self, survey: &SiteSurvey) -> AccessFindings {
+    pub(super) fn find(&mut self, survey: &CredentialSurvey) -> AccessFindings {
         let all = survey.credentials();
         self.extend_lineage(&all);
         let existing: BTreeSet<&str> = all.iter().map(|found| found.body.id.as_str()).collect();
@@ -299,8 +299,8 @@ mod tests {
         CredentialBody { id: id(number), origin: Some(origin), ..CredentialBody::default() }
     }
 
-    fn survey_of(site: CredentialsBody) -> SiteSurvey {
-        SiteSurvey { primary: "dc1".to_owned(), sites: [("dc1".to_owned(), site)].into(), unsearched: Vec::new() }
+    fn survey_of(site: CredentialsBody) -> CredentialSurvey {
+        CredentialSurvey { primary: "dc1".to_owned(), sites: [("dc1".to_owned(), site)].into(), unsearched: Vec::new() }
     }
 
     fn ids(found: &[FoundCredential]) -> Vec<String> {
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_never_stands_for_someone_else() {
+    fn a_name_never_stands_for_another_person() {
         let survey = survey_of(CredentialsBody {
             tokens: vec![
                 token(1, &[], Some(("7", "user1"))),
