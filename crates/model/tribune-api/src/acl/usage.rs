@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_complete_record_says_never() {
+    fn only_a_complete_record_reports_never() {
         let down = || SiteUsage::unanswered("dc2 is unreachable".to_owned());
         for (is_local, own, other, expected) in [
             (false, site(1, None), site(1, None), "never"),
