@@ -24,8 +24,16 @@ use crate::program::Program;
 const NODE_LABEL: &str = "scenario";
 const AUTOPILOT_PATH: &str = "/v1/operator/autopilot/configuration";
 /// Response headers that may differ between two runs at the same entry point.
-const VOLATILE_HEADERS: [&str; 7] =
-    ["age", "connection", "content-length", "date", "transfer-encoding", "x-cache", "x-tribune-request-id"];
+const VOLATILE_HEADERS: [&str; 8] = [
+    "age",
+    "connection",
+    "content-length",
+    "date",
+    "transfer-encoding",
+    "x-cache",
+    "x-tribune-node",
+    "x-tribune-request-id",
+];
 /// Headers that are added to every response from another datacenter.
 const SANDBOX_HEADERS: [&str; 2] = ["content-security-policy", "x-content-type-options"];
 

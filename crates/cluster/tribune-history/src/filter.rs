@@ -1,6 +1,6 @@
 //! Filtering of changes by query conditions and ACLs.
 
-use tribune_core::acl::{Access, AclId, Resource};
+use tribune_core::acl::{Access, AclId, Person, Resource};
 use tribune_core::{Authority, Change, ChangeAuthor, ChangeKind, FoldedName, KeySelection, Timestamp};
 
 use crate::bloom_filter::{BloomFilter, MentionedName};
@@ -33,6 +33,8 @@ pub enum AuthorSelection {
     Any,
     /// Clients with this token.
     Token(AclId),
+    /// The logins of a person, and the tokens that descend from them: by `NAME`, `METHOD:NAME` or `METHOD:SUBJECT`.
+    Person(String),
 }
 
 impl HistoryFilter {
@@ -72,6 +74,7 @@ impl HistoryFilter {
             && author.is_some_and(|author| match expected {
                 AuthorSelection::Any => true,
                 AuthorSelection::Token(accessor) => author.accessor.as_ref() == Some(accessor),
+                AuthorSelection::Person(text) => author.person.as_ref().is_some_and(|it| is_named(&it.person, text)),
             })
     }
 
@@ -84,4 +87,11 @@ impl HistoryFilter {
             && (self.nodes.is_empty() || self.nodes.iter().any(|node| is_held(MentionedName::node(node.as_str()))))
             && [key, service].into_iter().flatten().all(is_held)
     }
+}
+
+fn is_named(person: &Person, text: &str) -> bool {
+    let is_qualified = |(method, rest): (&str, &str)| {
+        person.method.eq_ignore_ascii_case(method) && (person.subject == rest || person.name.eq_ignore_ascii_case(rest))
+    };
+    person.name.eq_ignore_ascii_case(text) || text.split_once(':').is_some_and(is_qualified)
 }

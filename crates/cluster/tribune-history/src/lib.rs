@@ -16,6 +16,7 @@ mod cursor;
 mod stable_hash;
 
 mod record;
+mod record_encoding;
 
 mod bloom_filter;
 mod segment;

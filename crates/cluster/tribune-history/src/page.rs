@@ -286,12 +286,14 @@ impl<'a> PageBuilder<'a> {
         if !self.filter.matches_author(entry.author.as_deref()) || !self.filter.matches(change) {
             return false;
         }
-        self.bytes += change_weight(change);
+        // The end of a page must not depend on the length of a hidden value either.
+        let change = change.redacted_for(&self.filter.authority);
+        self.bytes += change_weight(&change);
         self.changes.push(PastChange {
             cursor: entry.position_behind(change_index + 1),
             index: entry.from.index,
             time: entry.time,
-            event: PastEvent::Change(change.clone()),
+            event: PastEvent::Change(change),
             author: match &entry.author {
                 Some(author) if self.filter.shows_authors() => Some(author.clone()),
                 _ => None,

@@ -45,7 +45,7 @@ pub(crate) fn purge_records(records: &SegmentRecords, keys: &KeySelection) -> Se
 
 /// Replaces a file that has values of `keys`, and returns its new length. Returns `None` if it has none.
 pub(crate) fn purge_file(path: &Path, keys: &KeySelection) -> io::Result<Option<u64>> {
-    let (mut records, _) = read_records::<HistoryRecord>(path)?;
+    let (mut records, _) = read_records(path)?;
     let mut is_changed = false;
     for record in &mut records {
         is_changed |= purge_record(record, keys);

@@ -120,11 +120,10 @@ pub(crate) fn change_weight(change: &Change) -> usize {
             length(value) + length(previous)
         }
         Change::Purge(keys) => keys.as_str().len(),
-        Change::Node { .. }
-        | Change::Instance { .. }
-        | Change::Session { .. }
-        | Change::Leader { .. }
-        | Change::DatacenterLink { .. } => 0,
+        Change::Node { fields, .. } | Change::Instance { fields, .. } => {
+            fields.iter().map(|it| size_of_val(it) + it.field.len() + it.from.len() + it.to.len()).sum()
+        }
+        Change::Session { .. } | Change::Leader { .. } | Change::DatacenterLink { .. } => 0,
     };
     CHANGE_OVERHEAD_BYTES + content
 }

@@ -126,7 +126,7 @@ impl Recorder {
         self.summary = SegmentSummary::new(self.timeline.end);
         let Some(last) = self.timeline.closed.pop_back() else { return Ok(()) };
         if let SegmentContent::File(path) = &last.content {
-            let (records, length) = read_records::<HistoryRecord>(path)?;
+            let (records, length) = read_records(path)?;
             self.summary = SegmentSummary::of(&records);
             self.timeline.end = self.summary.end;
             self.timeline.newest = records.into_iter().map(Arc::new).collect();

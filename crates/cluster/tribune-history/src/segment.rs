@@ -101,7 +101,7 @@ impl SegmentSummary {
             let weight = usize::try_from(weight).unwrap_or(usize::MAX);
             return Ok(Self { start, end, last_gap, last_time, names, weight });
         }
-        let (read, _) = read_records::<HistoryRecord>(records)?;
+        let (read, _) = read_records(records)?;
         Ok(Self::of(&read))
     }
 }
@@ -145,7 +145,7 @@ impl ClosedSegment {
         match &self.content {
             SegmentContent::Memory(records) => Ok(records.clone()),
             SegmentContent::File(path) => {
-                let (mut records, _) = read_records::<HistoryRecord>(path)?;
+                let (mut records, _) = read_records(path)?;
                 let end = self.summary.end;
                 let time = self.summary.last_time;
                 if records.last().is_none_or(|last| last.end() < end) {

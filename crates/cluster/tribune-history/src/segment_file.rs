@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::record::HistoryRecord;
+
 /// The magic bytes of the format that this version reads.
 const MAGIC: &[u8] = b"tribune history 1\n";
 
@@ -62,10 +64,17 @@ impl RecordFile {
 }
 
 /// Appends a record with its header to `out`.
-pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::Result<()> {
+pub(crate) fn encode_record(record: &HistoryRecord, out: &mut Vec<u8>) -> io::Result<()> {
+    encode_with_header(out, |out| record.encode(out))
+}
+
+fn encode_with_header(
+    out: &mut Vec<u8>,
+    encode: impl FnOnce(&mut Vec<u8>) -> Result<(), rmp_serde::encode::Error>,
+) -> io::Result<()> {
     let start = out.len();
     out.extend([0; HEADER_BYTES]);
-    if let Err(error) = rmp_serde::encode::write(out, record) {
+    if let Err(error) = encode(out) {
         out.truncate(start);
         return Err(io::Error::other(error));
     }
@@ -79,14 +88,22 @@ pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::
 
 /// Returns a file's complete records and the length that they occupy. A file of another version has none. Unreadable
 /// data is logged.
-pub(crate) fn read_records<T: DeserializeOwned>(path: &Path) -> io::Result<(Vec<T>, u64)> {
+pub(crate) fn read_records(path: &Path) -> io::Result<(Vec<HistoryRecord>, u64)> {
     let mut records = Vec::new();
     let length = visit_records(path, |record, _| records.push(record))?;
     Ok((records, length))
 }
 
 /// Like [`read_records`], but passes each record to `visit` with its place in the file.
-pub(crate) fn visit_records<T: DeserializeOwned>(path: &Path, mut visit: impl FnMut(T, Range<u64>)) -> io::Result<u64> {
+pub(crate) fn visit_records(path: &Path, visit: impl FnMut(HistoryRecord, Range<u64>)) -> io::Result<u64> {
+    visit_decoded(path, HistoryRecord::decode, visit)
+}
+
+fn visit_decoded<T>(
+    path: &Path,
+    decode: fn(&[u8]) -> Option<T>,
+    mut visit: impl FnMut(T, Range<u64>),
+) -> io::Result<u64> {
     let bytes = fs::read(path)?;
     let Some(mut rest) = bytes.strip_prefix(MAGIC) else {
         tracing::warn!(path = %path.display(), "ignoring a history file that is damaged or has an unknown format");
@@ -94,7 +111,7 @@ pub(crate) fn visit_records<T: DeserializeOwned>(path: &Path, mut visit: impl Fn
     };
 
     let offset_of = |rest: &[u8]| (bytes.len() - rest.len()) as u64;
-    while let Some((record, after)) = split_record(rest) {
+    while let Some((record, after)) = split_record(rest, decode) {
         visit(record, offset_of(rest)..offset_of(after));
         rest = after;
     }
@@ -107,7 +124,7 @@ pub(crate) fn visit_records<T: DeserializeOwned>(path: &Path, mut visit: impl Fn
 }
 
 /// Returns the records at this place of a file, or `None` unless complete records fill it.
-pub(crate) fn read_records_at<T: DeserializeOwned>(mut file: &File, place: &Range<u64>) -> Option<Vec<T>> {
+pub(crate) fn read_records_at(mut file: &File, place: &Range<u64>) -> Option<Vec<HistoryRecord>> {
     let mut bytes = vec![0; usize::try_from(place.end - place.start).ok()?];
     file.seek(SeekFrom::Start(place.start)).ok()?;
     file.read_exact(&mut bytes).ok()?;
@@ -115,32 +132,32 @@ pub(crate) fn read_records_at<T: DeserializeOwned>(mut file: &File, place: &Rang
     let mut records = Vec::new();
     let mut rest = bytes.as_slice();
     while !rest.is_empty() {
-        let (record, after) = split_record(rest)?;
+        let (record, after) = split_record(rest, HistoryRecord::decode)?;
         records.push(record);
         rest = after;
     }
     Some(records)
 }
 
-fn split_record<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
+fn split_record<T>(bytes: &[u8], decode: fn(&[u8]) -> Option<T>) -> Option<(T, &[u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [a, b, c, d, checksum @ ..] = *header;
     let (content, rest) = rest.split_at_checked(u32::from_le_bytes([a, b, c, d]) as usize)?;
     if crc32fast::hash(content) != u32::from_le_bytes(checksum) {
         return None;
     }
-    Some((rmp_serde::from_slice(content).ok()?, rest))
+    Some((decode(content)?, rest))
 }
 
 /// Atomically writes a file that contains one record.
 pub(crate) fn write_whole<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
-    encode_record(record, &mut bytes)?;
+    encode_with_header(&mut bytes, |out| rmp_serde::encode::write(out, record))?;
     tribune_os::replace_file_unsynced(path, &bytes, tribune_os::DEFAULT_MODE)
 }
 
 /// Atomically and durably replaces the records of a file. Returns its new length.
-pub(crate) fn replace_records<T: Serialize>(path: &Path, records: &[T]) -> io::Result<u64> {
+pub(crate) fn replace_records(path: &Path, records: &[HistoryRecord]) -> io::Result<u64> {
     let mut bytes = MAGIC.to_vec();
     for record in records {
         encode_record(record, &mut bytes)?;
@@ -151,5 +168,7 @@ pub(crate) fn replace_records<T: Serialize>(path: &Path, records: &[T]) -> io::R
 
 /// Reads a single-record file, or returns `None` if it is missing or damaged.
 pub(crate) fn read_whole<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    read_records(path).ok()?.0.pop()
+    let mut last = None;
+    visit_decoded(path, |bytes| rmp_serde::from_slice::<T>(bytes).ok(), |record, _| last = Some(record)).ok()?;
+    last
 }

@@ -5,12 +5,13 @@
 //! ```
 
 use std::future::pending;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{Authority, Command, CommandOutcome};
+use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome};
 
 use crate::admin::{ClusterAdmin, ClusterAdminError};
 use crate::cluster::RaftRole;
@@ -47,7 +48,12 @@ impl LeaderTerm {
 
     /// Like [`Replica::propose`], with all permissions. Fails with [`Error::Deposed`] once the term has ended.
     pub async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
-        self.replica.propose_in_term(Some(self.number), None, &Authority::Unrestricted, command).await
+        self.propose_by(None, command).await
+    }
+
+    /// Like [`Self::propose`], for work that a client has requested. The history names `author`.
+    pub async fn propose_by(&self, author: Option<ChangeAuthor>, command: Command) -> Result<CommandOutcome, Error> {
+        self.replica.propose_in_term(Some(self.number), author.map(Arc::new), &Authority::Unrestricted, command).await
     }
 
     /// Like [`Replica::admin`], but its membership changes are never forwarded, and fail once the term has ended.

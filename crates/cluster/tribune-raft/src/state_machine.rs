@@ -15,7 +15,7 @@ use openraft::storage::{ApplyResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tribune_core::{Change, CommandOutcome, Index, State, Topic};
+use tribune_core::{Change, Command, CommandOutcome, Index, State, Topic};
 use tribune_history::AppliedEntry;
 
 use crate::blocking_pool::BlockingPool;
@@ -112,7 +112,7 @@ impl StateMachine {
             }
             EntryPayload::Normal(LogProposal::Command(command, author)) => {
                 let started = Instant::now();
-                let author = self.describe_author(author);
+                let author = self.describe_author(author, Some(&command));
                 let effect = self.state.apply(index, &command);
                 self.metrics.record_command(&command, started.elapsed());
                 batch.topics.extend(effect.touched);
@@ -122,7 +122,7 @@ impl StateMachine {
                 ApplyResult::Outcome(effect.outcome)
             }
             EntryPayload::Normal(LogProposal::Restore(step, author)) => {
-                let author = self.describe_author(author);
+                let author = self.describe_author(author, None);
                 self.state.advance_index(index);
                 match self.staging.take_step(&step, term, position) {
                     StagingOutcome::Gathered => ApplyResult::Restored(Ok(())),
@@ -162,9 +162,9 @@ impl StateMachine {
         Ok(reply)
     }
 
-    /// Adds the description of the author's token. Call it before applying the entry, which may delete that token.
-    fn describe_author(&self, author: ProposalAuthor) -> ProposalAuthor {
-        author.map(|it| if it.accessor.is_some() { Arc::new(self.state.acl().describe_author(&it)) } else { it })
+    /// Adds what the author's token says about it. Call it before applying the entry, which may delete that token.
+    fn describe_author(&self, author: ProposalAuthor, command: Option<&Command>) -> ProposalAuthor {
+        author.map(|author| self.state.acl().describe_author(&author, command).map_or(author, Arc::new))
     }
 
     /// Publishes the state, then its term and index.

@@ -30,7 +30,9 @@ use tracing::{info, warn};
 use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
-use tribune_core::{Authority, Authorizer, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State};
+use tribune_core::{
+    Authority, Authorizer, ChangeAuthor, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State,
+};
 use tribune_net::PeerRole;
 use tribune_raft::{LeaderDuty, LeaderTerm, RaftRole, Replica};
 
@@ -112,6 +114,8 @@ struct JobQueue {
     recent: VecDeque<TakeoverJob>,
     /// The parameters of the newest job, until it is started.
     waiting: Option<JobRequest>,
+    /// The token with which the newest job was requested.
+    requester: Option<TokenSecret>,
 }
 
 struct JobRequest {
@@ -191,6 +195,7 @@ impl TakeoverCoordinator {
             if let Some(refresher) = &mut refresher {
                 refresher.reset();
             }
+            self.jobs.lock().requester = Some(request.token.clone());
             let result = Box::pin(TakeoverAttempt::new(self, config, term, request).execute()).await;
             self.retire_copy(term).await;
             self.finish_job(result);
@@ -241,12 +246,22 @@ impl TakeoverCoordinator {
 
     /// Records the successor of the current state, and wakes the agents' polls.
     async fn commit(&self, term: &LeaderTerm, next: TakeoverState) -> Result<(), String> {
-        let outcome = term.propose(Command::SetTakeover(next)).await;
+        let outcome = term.propose_by(self.job_author(), Command::SetTakeover(next)).await;
         self.survey.send_replace(None);
         match outcome.map_err(|error| error.to_string())? {
             CommandOutcome::Applied => Ok(()),
             _ => Err("the state of the takeover has changed in the meantime".to_owned()),
         }
+    }
+
+    /// Returns the operator of the running job. Their token is unknown until it has been copied from Consul.
+    fn job_author(&self) -> Option<ChangeAuthor> {
+        let jobs = self.jobs.lock();
+        if jobs.recent.front()?.done || jobs.waiting.is_some() {
+            return None;
+        }
+        let accessor = self.replica.state().acl().token_by_secret(jobs.requester.as_ref()?)?.accessor.clone();
+        Some(ChangeAuthor { accessor: Some(accessor), ..ChangeAuthor::default() })
     }
 
     fn update_job(&self, update: impl FnOnce(&mut TakeoverJob)) {

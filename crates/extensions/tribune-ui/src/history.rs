@@ -304,7 +304,7 @@ fn filters(request: &PageRequest, shows_authors: bool) -> Html {
     // Key pages link here with `key`. Otherwise, filtering by prefix is more useful.
     let key = if get("key").is_empty() { ("prefix", "Key prefix") } else { ("key", "Key") };
     let mut authors = vec![("", "All changes"), ("any", "Audit trail")];
-    authors.extend(Some((get("author"), "One token")).filter(|(author, _)| !["", "any"].contains(author)));
+    authors.extend(Some((get("author"), "One author")).filter(|(author, _)| !["", "any"].contains(author)));
 
     html! {
         form.filters {

@@ -27,6 +27,7 @@ pub use tribune_api::acl::{
     AuthUrlRequest, DevicePoll, DevicePollRequest, DeviceSignIn, DeviceSignInRequest, OidcCallbackRequest,
     SignInMethod, SignInMethods,
 };
+pub use tribune_api::acl::{BindingHolderBody, HolderBody, HoldersBody};
 
 pub use binding_rule::binding_rules_of;
 pub use explanation::AccessCheck;

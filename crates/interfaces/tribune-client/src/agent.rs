@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use serde_json::{Value, json};
-use tribune_api::headers::MEMBER_ALIVE;
+use tribune_api::headers::{MEMBER_ALIVE, REGISTERED_NODE};
 use tribune_core::NAME_LOOKUP_TIMEOUT;
 
 pub use tribune_api::agent::{
@@ -124,7 +124,14 @@ impl Client {
     /// # }
     /// ```
     pub async fn register_service(&self, service: &ServiceDefinition) -> Result<(), Error> {
-        self.send_change(&ApiRequest::put(&["agent", "service", "register"]).with_json(service)?).await
+        self.register_service_and_get_node(service).await.map(drop)
+    }
+
+    /// Like [`Self::register_service`], and returns the name of the agent's node. Consul and version 0.1 do not send it.
+    pub async fn register_service_and_get_node(&self, service: &ServiceDefinition) -> Result<Option<String>, Error> {
+        let request = ApiRequest::put(&["agent", "service", "register"]).with_json(service)?;
+        let response = self.send_with_retries(&request).await?;
+        Ok(response.headers.get(REGISTERED_NODE).map(|node| String::from_utf8_lossy(node.as_bytes()).into_owned()))
     }
 
     /// Removes a service and its checks from the agent.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 pub use tribune_api::history::{
-    AuthorBody, ChangeAction, HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, PastChangeKind,
-    StatusSinceBody, WithheldReason,
+    AuthorBody, ChangeAction, FieldChangeBody, HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody,
+    PastChangeKind, SignedInPersonBody, StatusSinceBody, WithheldReason,
 };
 use tribune_core::KeySelection;
 
@@ -27,7 +27,8 @@ pub struct HistorySelection {
     pub kind: Option<String>,
     /// Excludes changes older than this time (RFC 3339), date or duration (`1h30m`, `7d`).
     pub since: Option<String>,
-    /// Changes requested with the token that has this accessor ID, or with `any` by any client. Requires `acl:read`.
+    /// Changes requested with the token that has this accessor ID, by this person (`NAME`, `METHOD:NAME` or
+    /// `METHOD:SUBJECT`), or with `any` by any client. Requires `acl:read`.
     pub author: Option<String>,
 }
 

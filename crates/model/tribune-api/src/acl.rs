@@ -10,6 +10,7 @@ mod credentials;
 mod entries;
 mod explain;
 mod grants;
+mod holders;
 mod jwt;
 mod login;
 mod method_config;
@@ -46,6 +47,7 @@ pub use entries::{
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
 };
 pub use explain::{ExplainRequest, RightsChangeJson};
+pub use holders::{BindingHolderBody, HolderBody, HoldersBody};
 pub use jwt::{InvalidClaims, JwtConfig};
 pub use login::{LoginBody, VerifiedLogin};
 pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD, METHOD_SECRETS, MethodSecret};

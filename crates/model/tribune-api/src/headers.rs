@@ -34,6 +34,8 @@ pub const UNREACHABLE: &str = "x-tribune-unreachable";
 pub const PROVISIONAL: &str = "x-tribune-provisional";
 /// Marks the response to a force-leave that had no effect, because the member is alive.
 pub const MEMBER_ALIVE: &str = "x-tribune-member-alive";
+/// The node on which an agent has registered a service.
+pub const REGISTERED_NODE: &str = "x-tribune-node";
 /// The datacenters that a change of the gossip keyring did not cover, separated by commas.
 pub const SKIPPED_DATACENTERS: &str = "x-tribune-skipped-datacenters";
 /// The default ACL policy: `allow` or `deny`.

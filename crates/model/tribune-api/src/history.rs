@@ -4,12 +4,15 @@
 mod since;
 mod vocabulary;
 
+use std::fmt;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
+use tribune_core::acl::Person;
 use tribune_core::{
-    Change, ChangeAuthor, ChangeKind, ChangedValue, Check, HealthStatus, Index, KeySelection, Timestamp,
+    Change, ChangeAuthor, ChangeKind, ChangedValue, Check, FieldChange, HealthStatus, Index, KeySelection, Timestamp,
 };
 
 use crate::error::ApiError;
@@ -82,6 +85,9 @@ pub struct PastChangeBody {
     /// The port of the instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// What has changed in a node, an instance, or the definition of one of their checks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<FieldChangeBody>,
     /// The service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
@@ -153,6 +159,53 @@ pub struct PastChangeBody {
     pub author: Option<AuthorBody>,
 }
 
+/// A field with its old and its new value, each of which is empty if the field was not set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FieldChangeBody {
+    /// The name of the field.
+    pub field: String,
+    /// The previous value.
+    pub from: String,
+    /// The new value.
+    pub to: String,
+}
+
+/// A person who has signed in with an identity provider.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SignedInPersonBody {
+    /// The auth method.
+    pub auth_method: String,
+    /// The provider's ID for them.
+    pub subject: String,
+    /// Their name, such as an email address.
+    pub name: String,
+}
+
+impl From<&FieldChange> for FieldChangeBody {
+    fn from(FieldChange { field, from, to }: &FieldChange) -> Self {
+        Self { field: field.to_string(), from: from.to_string(), to: to.to_string() }
+    }
+}
+
+impl fmt::Display for FieldChangeBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The values are secret, or differ only beyond what was kept of them.
+        if self.from == self.to {
+            return write!(f, "{} changed", self.field);
+        }
+        let [from, to] = [&self.from, &self.to].map(|value| if value.is_empty() { "(none)" } else { value });
+        write!(f, "{} {from} → {to}", self.field)
+    }
+}
+
+impl From<&Person> for SignedInPersonBody {
+    fn from(Person { method, subject, name }: &Person) -> Self {
+        Self { auth_method: method.to_string(), subject: subject.to_string(), name: name.to_string() }
+    }
+}
+
 /// The client that requested a change. Unknown fields are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -162,6 +215,12 @@ pub struct AuthorBody {
     pub accessor_id: String,
     /// The token's description at the time of the change.
     pub description: String,
+    /// The person who signed in with the token, or from whose login it descends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub person: Option<SignedInPersonBody>,
+    /// Whether the token only descends from that person's login, so that somebody else may hold it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub descendant: bool,
     /// The address from which a server received the request: that of the client, or of the node that forwarded it.
     pub address: String,
     /// The server of this datacenter that received the request, if the client sent it there.
@@ -177,6 +236,15 @@ pub struct AuthorBody {
 }
 
 impl AuthorBody {
+    /// Names the token by its description, or else by its accessor. Anyone who makes a token chooses its description,
+    /// so that stays within quotes, where it cannot pass for a person.
+    pub fn token_label(&self) -> String {
+        if self.description.is_empty() {
+            return format!("token {}", self.accessor_id.get(..8).unwrap_or(&self.accessor_id));
+        }
+        format!("\"{}\"", self.description.replace(['"', '“', '”', '„', '″', '＂'], "'"))
+    }
+
     /// Describes the origin of a forwarded request, as a continuation of its address.
     pub fn describe_forwarding(&self) -> Option<String> {
         let Self { datacenter, reported_address, reported_agent, .. } = self;
@@ -193,6 +261,8 @@ impl From<&ChangeAuthor> for AuthorBody {
         Self {
             accessor_id: author.accessor.as_ref().map(ToString::to_string).unwrap_or_default(),
             description: author.description.to_string(),
+            person: author.person.as_ref().map(|it| (&it.person).into()),
+            descendant: author.person.as_ref().is_some_and(|it| it.is_descendant),
             address: author.address.map(|address| address.to_string()).unwrap_or_default(),
             agent,
             datacenter,
@@ -216,6 +286,7 @@ impl PastChangeBody {
             node,
             service,
             key,
+            fields: change.fields().iter().map(Into::into).collect(),
             ..Self::default()
         };
         match change {
@@ -246,7 +317,7 @@ impl PastChangeBody {
             Change::Acl { object, id, name, what, value, previous } => Self {
                 what: (*what).into(),
                 object: Some(object.to_string()),
-                object_id: Some(id.to_string()),
+                object_id: non_empty(id),
                 object_name: non_empty(name),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },

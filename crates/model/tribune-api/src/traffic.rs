@@ -262,7 +262,7 @@ pub fn describe_rule_change(object: &str, previous: Option<&str>, value: Option<
     let describe = |version: Option<&str>| {
         let Some(version) = version else { return Some("no rule".to_owned()) };
         let text = String::from_utf8(STANDARD.decode(version).ok()?).ok()?;
-        let shares = text.lines().filter_map(|line| line.rsplit_once(": "));
+        let shares = text.lines().take_while(|line| !line.is_empty()).filter_map(|line| line.rsplit_once(": "));
         Some(shares.map(|(tag, share)| format!("{tag}={share}")).collect::<Vec<_>>().join(" "))
     };
     Some(format!("{} → {}", describe(previous)?, describe(value)?))

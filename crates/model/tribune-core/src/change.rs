@@ -3,6 +3,9 @@
 //! Unlike an index bump, a change also describes the record's previous state. Changes are returned with the command's
 //! outcome and are not stored here.
 
+mod field_change;
+mod setting_kind;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,13 +13,20 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::acl::{Access, AclId, Resource};
+use crate::acl::{Access, AclId, Person, Resource};
 use crate::authority::Authority;
 use crate::config_entry::ConfigKind;
 use crate::ids::{CheckId, DatacenterName, InstanceId, NodeName, ServiceName};
 use crate::kv::{KvKey, KvValue};
 use crate::model::HealthStatus;
 use crate::session::SessionId;
+
+pub use field_change::FieldChange;
+pub use setting_kind::SettingKind;
+
+/// The name of the `agent` rule that lets a token with `acl:read` see the changes of all keys, without their values. It
+/// is no host's name, so the rule grants nothing else.
+pub const AUDIT_AGENT: &str = "_audit";
 
 /// Maximum length of a value included in a change. Typical configuration values are shorter, and longer ones would
 /// evict everything else from a bounded history.
@@ -39,6 +49,9 @@ pub enum Change {
         what: RecordChange,
         /// The node's address, after the change if the node still exists.
         address: SmolStr,
+        /// What has changed in the node or in the definition of one of its own checks. The history stores it apart.
+        #[serde(skip)]
+        fields: Vec<FieldChange>,
     },
     /// A service instance was added, changed or removed.
     Instance {
@@ -55,6 +68,9 @@ pub enum Change {
         address: SmolStr,
         /// The instance's port, or 0.
         port: u16,
+        /// What has changed in the instance or in the definition of one of its checks. The history stores it apart.
+        #[serde(skip)]
+        fields: Vec<FieldChange>,
     },
     /// A check was added or removed, or its status changed. Output-only updates are not recorded.
     Check {
@@ -115,7 +131,8 @@ pub enum Change {
     },
     /// An ACL object was added, changed or removed. It is described as text, which never contains a secret.
     Acl {
-        /// The kind of object: `token`, `policy`, `role`, `auth-method`, `binding-rule` or `admission`.
+        /// The kind of object: `token`, `policy`, `role`, `auth-method`, `binding-rule`, `invitation`, `acl-sharing`,
+        /// `host` or `backup-secret`.
         object: SmolStr,
         /// The object's public ID: for a token, its accessor ID.
         id: SmolStr,
@@ -128,9 +145,9 @@ pub enum Change {
         /// The previous definition, or `None` if the object is new.
         previous: Option<ChangedValue>,
     },
-    /// A setting that directs traffic was added, changed or removed.
+    /// A setting was added, changed or removed.
     Config {
-        /// The kind of setting: that of a configuration entry, `restriction` or `drain`.
+        /// The kind of setting: that of a configuration entry, `restriction`, `drain` or a [`SettingKind`].
         object: SmolStr,
         /// The name of the entry, or the restricted pattern.
         name: SmolStr,
@@ -195,6 +212,18 @@ pub struct ChangeAuthor {
     /// The client's address according to the node that forwarded the request. Requires `is_reported`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reported_address: Option<IpAddr>,
+    /// The person behind the token, if it has one. The history stores it apart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub person: Option<Box<AuthoringPerson>>,
+}
+
+/// The person who answers for a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuthoringPerson {
+    /// The person.
+    pub person: Person,
+    /// Whether the token only descends from their login, so that a program or somebody else may hold it.
+    pub is_descendant: bool,
 }
 
 /// The kind of change to a catalog record.
@@ -405,10 +434,28 @@ impl Change {
         }
     }
 
-    /// Returns whether the caller may see the change, which requires read access to the record.
+    /// Returns the changed fields of a node or an instance, and none for other changes.
+    pub fn fields(&self) -> &[FieldChange] {
+        if let Self::Node { fields, .. } | Self::Instance { fields, .. } = self { fields } else { &[] }
+    }
+
+    /// Returns as much of a [visible](Self::is_visible_to) change as the caller may see. An auditor learns nothing of
+    /// what a key has held: no value, length, flags or session.
+    #[must_use]
+    pub fn redacted_for(&self, authority: &Authority) -> Self {
+        match self {
+            Self::Key { key, what, .. } if !authority.may_read_key(key) => {
+                Self::Key { key: key.clone(), what: *what, session: None, flags: 0, value: None, previous: None }
+            }
+            _ => self.clone(),
+        }
+    }
+
+    /// Returns whether the caller may see the change, which requires read access to the record. An
+    /// [auditor](Authority::audits_keys) also sees those of other keys, [in part](Self::redacted_for).
     pub fn is_visible_to(&self, authority: &Authority) -> bool {
         match self {
-            Self::Key { key, .. } => authority.may_read_key(key),
+            Self::Key { key, .. } => authority.may_read_key(key) || authority.audits_keys(),
             Self::Session { node, .. } => authority.may_read_sessions_of(node),
             Self::Leader { node, .. } => node.as_ref().is_none_or(|node| authority.may_read_node(node)),
             // `/v1/catalog/datacenters` lists the datacenters to every caller.
@@ -417,7 +464,10 @@ impl Change {
             // It belongs to the audit trail, and names a key.
             Self::Purge(keys) => {
                 authority.allows(Resource::Acl, "", Access::Read)
-                    && authority.allows(Resource::Key, keys.as_str(), Access::Read)
+                    && (authority.allows(Resource::Key, keys.as_str(), Access::Read) || authority.audits_keys())
+            }
+            Self::Config { object, name, .. } if let Some(kind) = SettingKind::parse(object) => {
+                kind.is_visible_to(name, authority)
             }
             Self::Config { .. } => match self.service() {
                 Some(service) => authority.may_read_service(&service),
@@ -430,6 +480,19 @@ impl Change {
                     && self.service().is_none_or(|service| authority.may_read_service(&service))
             }
         }
+    }
+}
+
+impl Authority {
+    /// Returns whether the caller may see who has changed any key. That takes `acl:read` and a rule for exactly
+    /// [`AUDIT_AGENT`]. The names of keys can be sensitive, so neither a prefix nor the default policy grants it.
+    pub fn audits_keys(&self) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.allows(Resource::Acl, "", Access::Read)
+            && token
+                .rights
+                .deciding_rule(Resource::Agent, AUDIT_AGENT)
+                .is_some_and(|rule| !rule.is_prefix && rule.level.includes(Access::Read))
     }
 }
 

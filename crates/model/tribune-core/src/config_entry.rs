@@ -138,7 +138,7 @@ impl ConfigKind {
 impl ConfigEntry {
     /// Describes the settings for the history, so that two versions can be compared line by line.
     pub(crate) fn definition_text(&self) -> String {
-        let lines = match &self.content {
+        let mut lines = match &self.content {
             ConfigContent::SamenessGroup(group) => vec![
                 format!("default for failover: {}", group.is_default_for_failover),
                 format!("include local: {}", group.includes_local),
@@ -151,6 +151,11 @@ impl ConfigEntry {
                 rule.shares.iter().map(|it| format!("{}: {}", it.tag, it.share)).collect()
             }
         };
+        if !self.meta.is_empty() {
+            // An empty line ends the settings, for those who parse them.
+            lines.push(String::new());
+            lines.extend(self.meta.iter().map(|(key, value)| format!("meta: {key}={value}")));
+        }
         lines.iter().map(|line| line.replace(char::is_control, " ") + "\n").collect()
     }
 

@@ -98,8 +98,8 @@ pub use catalog::{
     SourceContact, SyncTarget,
 };
 pub use change::{
-    CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, KeySelection, RecordChange,
-    SessionEnd,
+    AUDIT_AGENT, AuthoringPerson, CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, FieldChange,
+    KeyChange, KeySelection, RecordChange, SessionEnd, SettingKind,
 };
 pub use check::{CheckKind, CheckMachine, CheckSpec, InvalidCheck};
 pub use client_network::client_network;

@@ -14,9 +14,11 @@ mod change_recorder;
 mod changed_names;
 mod checksum;
 mod command_permissions;
+mod command_recording;
 mod comparison;
 mod config_entries;
 mod coordinate;
+mod definition_text;
 mod degradation;
 mod departed_nodes;
 mod federation;
@@ -62,8 +64,8 @@ use crate::takeover::TakeoverState;
 pub use acl::rebuild::{DatacenterRebuild, RebuildError};
 pub use acl::{
     AccessExplanation, AccessScope, AclCopier, AclDelta, AclDeltaQuery, AclLag, AclLagEffect, AclStamp, AclTable,
-    ChangedAccess, GrantSource, GrantedRules, HostTableMarks, HostTableRecord, InvalidAclDelta, RightsChange,
-    RuleRemedy, TokenReference, TokenRevoked,
+    ChangedAccess, GrantSource, GrantedRules, HostTableMarks, HostTableRecord, InvalidAclDelta, PermissionHolder,
+    PermissionHolders, RightsChange, RuleRemedy, TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
 pub use catalog_index::{CatalogCounts, CheckClass, NodeClass};
@@ -88,6 +90,7 @@ use catalog::StateChange;
 use catalog_index::CatalogIndex;
 use change_journal::ChangeJournal;
 use change_recorder::ChangeRecorder;
+use command_recording::CommandRecording;
 use kv::KvTable;
 use measured_map::MeasuredMap;
 use session::SessionTable;
@@ -143,7 +146,19 @@ impl State {
     /// Applies the command at `index`, which is that of its log position ([`State::index_at`]). Indexes must not
     /// decrease.
     pub fn apply(&mut self, index: Index, command: &Command) -> CommandEffect {
-        self.apply_recorded(index, command, ChangeRecorder::recording())
+        match command.recording() {
+            CommandRecording::Nothing => self.apply_recorded(index, command, ChangeRecorder::default()),
+            CommandRecording::AsWritten => self.apply_recorded(index, command, ChangeRecorder::recording()),
+            CommandRecording::WithSettings => {
+                let old = self.clone();
+                let mut effect = self.apply_recorded(index, command, ChangeRecorder::recording());
+                // They come last, so that the other changes have the cursors that version 0.1 gives them.
+                let mut settings = ChangeRecorder::recording();
+                self.compare_settings(&old, &mut settings);
+                effect.changes.extend(settings.into_changes());
+                effect
+            }
+        }
     }
 
     fn apply_recorded(&mut self, index: Index, command: &Command, recorder: ChangeRecorder) -> CommandEffect {

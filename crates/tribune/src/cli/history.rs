@@ -11,9 +11,10 @@ use anyhow::bail;
 use jiff::tz::TimeZone;
 use tribune_api::history::HistoryStart;
 use tribune_api::timestamp::{format_rfc3339_millis, parse_rfc3339};
+use tribune_client::acl::AccessCheck;
 use tribune_client::history::{HistoryBody, HistoryGoneBody, HistorySelection, PastChangeBody, PastChangeKind};
 use tribune_client::{Client, Error, catalog};
-use tribune_core::{ChangeKind, FoldedName};
+use tribune_core::{AUDIT_AGENT, ChangeKind, FoldedName};
 
 use self::change_line::ChangePrinter;
 use super::connection::{ScopeArguments, block_on};
@@ -37,8 +38,8 @@ const WAIT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows the datacenter's change history, oldest first: service and node registrations, check transitions, key writes,
-/// sessions, leader elections and ACL changes. With acl:read, it also shows who requested each change. The earlier
-/// values of a key need key:write.
+/// sessions, leader elections, ACL changes and settings. With acl:read, it also shows who requested each change. The
+/// earlier values of a key need key:write.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct HistoryArguments {
@@ -60,9 +61,9 @@ pub(super) struct HistoryArguments {
     /// acl, config or purge. Naming acl or config shows each change as a diff.
     #[arg(long)]
     kind: Option<String>,
-    /// Shows only changes requested with this token: its accessor ID, or a unique prefix if it still exists. With
-    /// `any`, shows the changes that any client requested.
-    #[arg(long, value_name = "ID")]
+    /// Shows only the changes of a person (NAME, METHOD:NAME or METHOD:SUBJECT), or those requested with a token: its
+    /// accessor ID, or a unique prefix if it still exists. With `any`, shows the changes that any client requested.
+    #[arg(long, value_name = "PERSON|ID")]
     author: Option<String>,
     /// Shows changes within a duration (90m, 7d), or since a date (2026-12-20) or a time (2026-12-20T08:00:00Z). Without
     /// an offset, these are in the local time zone.
@@ -105,10 +106,15 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
     }
     let client = arguments.scope.connection.build_client()?;
     let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colors(), arguments.shows_diffs()));
-    let selection = arguments.selection()?;
+    let mut selection = arguments.selection();
+    // A short name can look like the start of an accessor ID. If no token has that, it may still be a person.
+    let token_error = complete_accessor(&arguments.scope, &mut selection).err();
     block_on(async {
         let past = read_past(&client, &arguments.scope, &selection, arguments.limit()).await?;
         if past.changes.iter().all(is_gap) {
+            if let Some(error) = token_error {
+                return Err(error);
+            }
             match find_unknown_name(&client, arguments).await {
                 // It may be about to be registered.
                 Some(error) if arguments.follow => eprintln!("warning: {error}"),
@@ -116,6 +122,7 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
                 None if arguments.follow => {}
                 None => note_missing_results("changes", 0, false),
             }
+            note_hidden_keys(&client, arguments).await;
         }
 
         show(&mut printer, &past.changes)?;
@@ -138,20 +145,16 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
 }
 
 impl HistoryArguments {
-    fn selection(&self) -> anyhow::Result<HistorySelection> {
-        let author = match self.author.as_deref() {
-            None | Some("" | "any") => self.author.clone(),
-            Some(start) => Some(acl::find_accessor(&self.scope, start)?),
-        };
-        Ok(HistorySelection {
+    fn selection(&self) -> HistorySelection {
+        HistorySelection {
             service: self.service.clone(),
             node: self.node.clone(),
             key: self.key.clone(),
             prefix: self.prefix.clone(),
             kind: self.kind.clone(),
             since: self.since.map(format_since),
-            author,
-        })
+            author: self.author.clone(),
+        }
     }
 
     fn shows_diffs(&self) -> bool {
@@ -163,6 +166,30 @@ impl HistoryArguments {
     /// Returns the number of past changes to show.
     fn limit(&self) -> usize {
         self.limit.unwrap_or(if self.since.is_some() { SHOWN_MAX } else { 30 }).min(SHOWN_MAX)
+    }
+}
+
+/// Replaces an author that can be the start of an accessor ID with the whole ID.
+fn complete_accessor(scope: &ScopeArguments, selection: &mut HistorySelection) -> anyhow::Result<()> {
+    if let Some(start) = selection.author.as_deref().filter(|author| may_be_accessor(author)) {
+        selection.author = Some(acl::find_accessor(scope, start)?);
+    }
+    Ok(())
+}
+
+fn may_be_accessor(author: &str) -> bool {
+    author == "anonymous" || (!author.is_empty() && author.chars().all(|it| it.is_ascii_hexdigit() || it == '-'))
+}
+
+/// Explains an empty result if the token may not read the requested keys.
+async fn note_hidden_keys(client: &Client, arguments: &HistoryArguments) {
+    let Some(key) = arguments.key.as_ref().or(arguments.prefix.as_ref()) else { return };
+    let checks = [AccessCheck::new("key", key, "read")];
+    if client.authorize(&checks, arguments.scope.datacenter()).await.is_ok_and(|verdicts| verdicts == [false]) {
+        eprintln!(
+            "The token may not read {key:?}. It sees who has changed such keys only with acl = \"read\" and \
+             agent {AUDIT_AGENT:?} {{ policy = \"read\" }}."
+        );
     }
 }
 

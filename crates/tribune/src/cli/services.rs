@@ -33,11 +33,11 @@ pub(super) fn run(command: &ServicesCommand) -> CommandResult {
 
 /// Sends a change with the command's credential, as Consul does. If that is denied, repeats it with the token in the
 /// service's definition, so that the file for an agent's configuration also works here.
-async fn change_service(
+async fn change_service<T>(
     config: &Config,
     service: &ServiceDefinition,
-    change: impl AsyncFn(Client) -> Result<(), Error>,
-) -> anyhow::Result<Result<(), Error>> {
+    change: impl AsyncFn(Client) -> Result<T, Error>,
+) -> anyhow::Result<Result<T, Error>> {
     let result = change(Client::new(config.clone())?).await;
     let is_denied = result.as_ref().is_err_and(|error| matches!(error.error_response(), Some((403, _))));
     if !is_denied || service.token.is_empty() {

@@ -177,7 +177,7 @@ fn status_reports_cluster_health() {
     assert!(node.run("federation -token=x remove dc2").err.contains("error:"));
     let forced = node.run("force-leave alpha");
     assert!(forced.code == 1 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
-    node.check("services register -name=web", 0, "Registered service: web\n", "");
+    node.check("services register -name=web", 0, "Registered service: web\n", "Registered on node alpha.\n");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
     let planned = node.until("status", |output| output.out.contains("In maintenance"));
     assert!(planned.code == 0 && planned.out.ends_with("  disk\n"), "{planned:?}");
@@ -322,9 +322,14 @@ fn services_are_registered_and_deregistered_by_files_and_flags() {
         0,
         "\
 Registered service: web\nRegistered service: x1\nRegistered service: x2\n",
-        "",
+        "Registered on node alpha.\n",
     );
-    node.check("services register -name=api -port 80 -tag=t -meta=k=v", 0, "Registered service: api\n", "");
+    node.check(
+        "services register -name=api -port 80 -tag=t -meta=k=v",
+        0,
+        "Registered service: api\n",
+        "Registered on node alpha.\n",
+    );
     let all = "api         t\nconsul      \nweb         a,b\nx1          \nx2\n";
     node.until("catalog services -tags", |output| output.out == all);
     node.check(&format!("services deregister {json}"), 0, "Deregistered service: w1\n", "");
@@ -340,7 +345,7 @@ Registered service: web\nRegistered service: x1\nRegistered service: x2\n",
 #[test]
 fn maintenance_is_switched_and_shown() {
     let node = Node::start();
-    node.check("services register -name=web", 0, "Registered service: web\n", "");
+    node.check("services register -name=web", 0, "Registered service: web\n", "Registered on node alpha.\n");
     node.check("maint", 0, "", "");
     node.check("maint -enable -reason=disk", 0, "Node maintenance is now enabled\n", "");
     node.check("maint -enable -service=web -reason=new", 0, "Service maintenance is now enabled for \"web\"\n", "");
@@ -389,7 +394,7 @@ fn watch_prints_once_or_runs_a_handler_on_each_change() {
         }
     };
     assert!(lines(2).ends_with("{\"consul\":[]}\n"));
-    node.check("services register -name=web", 0, "Registered service: web\n", "");
+    node.check("services register -name=web", 0, "Registered service: web\n", "Registered on node alpha.\n");
     let text = lines(4);
     watch.kill().unwrap();
     watch.wait().unwrap();

@@ -224,3 +224,23 @@ fn hidden_keys_are_not_reported_as_absent() {
     let exported = node.run(&format!("kv export -token={partial} app/public"));
     assert_eq!((exported.code, &parse(&exported.out)[0]["key"]), (0, &json!("app/public")));
 }
+
+#[test]
+fn a_role_is_updated_by_name_and_listed_among_the_holders_of_a_permission() {
+    let node = start();
+    create_token(&node, "ci", r#"key_prefix "app/" { policy = "write" }"#);
+    assert_eq!(node.run("acl role create -name=dev -service-identity=web").code, 0);
+    let role = parse(&node.run("acl role update -name=DEV -append-policy-name=ci -format=json").out);
+    assert_eq!(
+        [&role["Name"], &role["Policies"][0]["Name"], &role["ServiceIdentities"][0]["ServiceName"]],
+        ["dev", "ci", "web"]
+    );
+    node.check("acl role update -name=nobody -policy-name=ci", 1, "", "Role not found with name \"nobody\"");
+    node.check("acl role update -name=dev -no-merge -append-policy-name=ci", 1, "", "Cannot use -no-merge with");
+
+    let holders = node.run("acl why -who key:write app/limit").out;
+    assert!(holders.contains("\ndev   policy ci\n") && holders.contains("anonymous token denies it"), "{holders}");
+    let role = parse(&node.run("acl role update -name=dev -no-merge -service-identity=db -format=json").out);
+    assert!(role["Name"] == "dev" && role.get("Policies").is_none(), "{role}");
+    assert!(!node.run("acl why -who key:write app/limit").out.contains("\ndev "));
+}

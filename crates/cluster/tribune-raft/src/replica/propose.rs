@@ -78,10 +78,14 @@ impl Replica {
     /// Like [`Replica::propose`], and has the history of every server name `author` for the changes.
     pub async fn propose_by(
         &self,
-        author: Option<ChangeAuthor>,
+        mut author: Option<ChangeAuthor>,
         authority: &Authority,
         command: Command,
     ) -> Result<CommandOutcome, Error> {
+        // The entry carries the person, because an entry before it may yet delete their token.
+        if let Some(ChangeAuthor { accessor: Some(accessor), person, .. }) = &mut author {
+            *person = self.state().acl().token(accessor).and_then(|token| token.authoring_person());
+        }
         self.propose_in_term(None, author.map(Arc::new), authority, command).await
     }
 

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use maud::{Html, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
-use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind, WithheldReason};
+use tribune_api::history::{AuthorBody, ChangeAction, FieldChangeBody, PastChangeBody, PastChangeKind, WithheldReason};
 use tribune_api::invitation::describe_invitation_change;
 use tribune_api::traffic::describe_rule_change;
 
@@ -32,6 +32,7 @@ pub(crate) struct ChangeEntry {
     pub(crate) check_name: String,
     pub(crate) address: String,
     pub(crate) port: u16,
+    pub(crate) fields: Vec<FieldChangeBody>,
     pub(crate) from: String,
     pub(crate) to: String,
     pub(crate) output: String,
@@ -68,6 +69,7 @@ impl From<PastChangeBody> for ChangeEntry {
             check_name: body.check_name.unwrap_or_default(),
             address: body.address.unwrap_or_default(),
             port: body.port.unwrap_or_default(),
+            fields: body.fields,
             from: body.from.unwrap_or_default(),
             to: body.to.unwrap_or_default(),
             output: body.output.unwrap_or_default(),
@@ -168,8 +170,9 @@ impl ChangeEntry {
             PastChangeKind::Instance => html! {
                 (self.subject(request)) " " (verb(&self.what)) " on " (node())
                 @if self.what != ChangeAction::Removed && !self.address.is_empty() { " " code.muted { (host_and_port(&self.address, self.port)) } }
+                (self.changed_fields())
             },
-            PastChangeKind::Node => html! { "Node " (node()) " " (verb(&self.what)) },
+            PastChangeKind::Node => html! { "Node " (node()) " " (verb(&self.what)) (self.changed_fields()) },
             PastChangeKind::Key => {
                 html! { "Key " a href=(crate::key::name::link(request, &self.key)) { (self.key) } " was " (self.action()) }
             }
@@ -233,6 +236,10 @@ impl ChangeEntry {
         }
     }
 
+    fn changed_fields(&self) -> Html {
+        html! { @for field in &self.fields { div.one-line { code { (field.to_string()) } } } }
+    }
+
     /// Returns the old and the new shares, if a traffic rule has changed.
     fn changed_shares(&self) -> Option<String> {
         describe_rule_change(&self.object, self.previous.as_deref(), self.value.as_deref())
@@ -257,6 +264,17 @@ impl ChangeEntry {
             "exported-services" => ("Export list", None),
             "drain" => ("Drain of", None),
             "restriction" => ("Restriction of", None),
+            "autopilot" => ("Autopilot", None),
+            "backup-secret" => ("The backup secret", None),
+            "datacenter" => ("Datacenter", None),
+            "host" => ("Host", None),
+            "inviter" => ("The address list of the inviter", None),
+            "kv-copy" => ("The copy of", None),
+            "kv-grant" => ("A permission to copy", None),
+            "promotion" => ("The promotion of", None),
+            "query" => ("Prepared query", None),
+            "takeover" => ("The takeover", None),
+            "unnamed-query" => ("Unnamed prepared query", None),
             other => (other, None),
         };
         let name = if self.object_name.is_empty() { &self.object_id } else { &self.object_name };
@@ -313,16 +331,20 @@ impl ChangeEntry {
     }
 }
 
-/// Renders who made a change: the token as a link to its other changes, and where the request came from.
+/// Renders who made a change: the person and the token as links to their other changes, and where the request came from.
 pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Html {
-    let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
-    let changes = with_parameters(&request.link(&["history"]), &[("author", accessor_id)]);
+    let AuthorBody { accessor_id, person, descendant, address, agent, datacenter, .. } = author;
+    let changes_by = |author: &str| with_parameters(&request.link(&["history"]), &[("author", author)]);
+    let token =
+        html! { a href=(changes_by(accessor_id)) title={ "Accessor " (accessor_id) } { (author.token_label()) } };
     html! {
         span.author {
-            @if !accessor_id.is_empty() {
-                "by " a href=(changes) title={ "Accessor " (accessor_id) } {
-                    @if description.is_empty() { "token " (accessor_id.chars().take(8).collect::<String>()) } @else { (description) }
-                }
+            @if let Some(person) = person {
+                "by " a href=(changes_by(&format!("{}:{}", person.auth_method, person.subject))) { strong { (person.name) } }
+                " (" (person.auth_method) ")"
+                @if *descendant { " with " (token) }
+            } @else if !accessor_id.is_empty() {
+                "by " (token)
             }
             @if !address.is_empty() { " from " (address) }
             @if !agent.is_empty() { " via " (agent) @if *datacenter != request.api.datacenter { " in " (datacenter) } }
@@ -335,7 +357,6 @@ fn verb(action: &ChangeAction) -> &'static str {
     match action {
         ChangeAction::Added => "was registered",
         ChangeAction::Removed => "was deregistered",
-        // The catalog records that a registration changed, but not which fields.
         _ => "was updated",
     }
 }

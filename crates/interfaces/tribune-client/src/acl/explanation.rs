@@ -3,7 +3,7 @@
 use http::Method;
 use serde::{Deserialize, Serialize};
 
-use super::{AclExplainRequest, AclExplanation};
+use super::{AclExplainRequest, AclExplanation, HoldersBody};
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
@@ -63,6 +63,19 @@ impl Client {
         datacenter: Option<&str>,
     ) -> Result<AclExplanation, Error> {
         let request = ApiRequest::new(Method::POST, &["tribune", "acl", "explain"]).with_json(input)?;
+        self.send_change_and_decode(&request.in_datacenter(datacenter)).await
+    }
+
+    /// Lists everything that has a permission, with at most `tokens_max` tokens. `input` must name no token. Requires
+    /// `acl:read`.
+    pub async fn permission_holders(
+        &self,
+        input: &AclExplainRequest,
+        tokens_max: Option<usize>,
+        datacenter: Option<&str>,
+    ) -> Result<HoldersBody, Error> {
+        let request = ApiRequest::new(Method::POST, &["tribune", "acl", "holders"]).with_json(input)?;
+        let request = request.with_optional("limit", tokens_max.map(|limit| limit.to_string()).as_deref());
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 

@@ -12,7 +12,9 @@ use futures::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, sleep_until};
-use tribune_api::history::{HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, StatusSinceBody};
+use tribune_api::history::{
+    HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, StatusSinceBody, WithheldReason,
+};
 use tribune_api::timestamp::format_rfc3339_millis;
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
@@ -155,6 +157,7 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
     if context.dc.config.requires_key_list
         && let Some(prefix) = listed
         && !caller.allows(Resource::Key, prefix, Access::List)
+        && !caller.audits_keys()
     {
         // As in /v1/kv, permission to read keys does not imply permission to list them.
         if key.is_some() || kinds.contains(&ChangeKind::Key) {
@@ -177,16 +180,14 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
     })
 }
 
-/// Parses `?author`: `any`, or the accessor ID of a token.
+/// Parses `?author`: `any`, the accessor ID of a token, or a person.
 fn parse_author(caller: &Authority, query: &Query) -> Result<Option<AuthorSelection>, Error> {
     let Some(author) = query.get_non_empty("author") else { return Ok(None) };
     caller.require(Resource::Acl, "", Access::Read)?;
     if author == "any" {
         return Ok(Some(AuthorSelection::Any));
     }
-    let accessor =
-        AclId::new(author).map_err(|_| ApiError::bad_request("Invalid author: must be an accessor ID or \"any\""))?;
-    Ok(Some(AuthorSelection::Token(accessor)))
+    Ok(Some(AclId::new(author).map_or_else(|_| AuthorSelection::Person(author.to_owned()), AuthorSelection::Token)))
 }
 
 fn respond_page(
@@ -219,6 +220,11 @@ fn to_body(past: &PastChange, caller: &Authority, state: &State) -> PastChangeBo
     let PastEvent::Change(change) = &past.event else { return PastChangeBody::gap(cursor, past.time) };
     let mut body = PastChangeBody::new(cursor, past.index, past.time, change);
     body.author = past.author.as_deref().map(Into::into);
+
+    // The history has left out the values for an auditor, and its flags of 0 are not the key's.
+    if change.key().is_some_and(|key| !caller.may_read_key(key)) {
+        return PastChangeBody { withheld: Some(WithheldReason::Unreadable), flags: None, ..body };
+    }
 
     // A reader may have got its token after a secret was overwritten or deleted. It sees only what the key still holds.
     if let Change::Key { key, value, .. } = change

@@ -274,6 +274,7 @@ const ACCESS: &[Row] = &[
     ("GET /v1/tribune/acl/datacenters", "", "acl: r", Refused),
     ("DELETE /v1/tribune/acl/datacenters/dc2", "", "acl: w", Refused),
     ("POST /v1/tribune/acl/explain", r#"{"Resource":"key","Segment":"a","Access":"read"}"#, "", Same),
+    ("POST /v1/tribune/acl/holders", r#"{"Resource":"key","Segment":"a","Access":"read"}"#, "acl: r", Refused),
     ("GET /v1/acl/tokens", "", "acl: r", Refused),
     ("PUT /v1/acl/token", "{}", "acl: w", Refused),
     ("GET /v1/acl/token/99999999-0000-4000-8000-000000000000", "", "acl: r", Refused),

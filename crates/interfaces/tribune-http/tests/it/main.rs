@@ -8,6 +8,7 @@ mod acl_diagnostics;
 mod acl_regressions;
 mod acl_visibility;
 mod agent;
+mod audit_trail;
 mod config_entry;
 mod coordinate;
 mod datacenter;

@@ -68,7 +68,7 @@ impl AclExplanation {
 }
 
 impl AclRuleSource {
-    fn new(granted: &GrantedRules<'_>) -> Self {
+    pub(super) fn new(granted: &GrantedRules<'_>) -> Self {
         let (policy, templated_policy, name) = match granted.source {
             GrantSource::Policy(policy) => (Some(AclLink::new(&policy.id, &policy.name)), None, ""),
             GrantSource::Template(template, name) => (None, Some(template.as_str().to_owned()), name),

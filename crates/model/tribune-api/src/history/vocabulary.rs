@@ -87,6 +87,8 @@ pub enum ChangeAction {
 pub enum WithheldReason {
     /// The caller may not write the key.
     Permission,
+    /// The caller may not read the key, and sees the change as an auditor.
+    Unreadable,
     /// They were purged.
     Purged,
     /// A reason that a later version has added.
@@ -99,6 +101,7 @@ impl WithheldReason {
     pub fn describe(&self) -> &str {
         match self {
             Self::Permission => "earlier values need key:write",
+            Self::Unreadable => "values need key:read",
             Self::Purged => "the values were purged",
             Self::Other(word) => word,
         }

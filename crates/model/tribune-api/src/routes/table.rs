@@ -254,6 +254,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/acl/binding-rule"                      ACL     [ACL_WRITE];
     "/v1/acl/binding-rule/{*id}"                ACL     [ACL_WRITE, GET => ACL_READ];
     "/v1/tribune/acl/explain"                   CACHED  [ByName];
+    "/v1/tribune/acl/holders"                   CACHED  [ACL_READ];
     "/v1/tribune/acl/refusals"                  CACHED  [ACL_READ];
     "/v1/tribune/hosts"                         CACHED  [ACL_READ];
     "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];

@@ -48,6 +48,11 @@ impl BindName<'_> {
         if self.kind.accepts(&name) { Ok(()) } else { Err(InvalidBindName::Never) }
     }
 
+    /// Returns the names that the template can produce, as a pattern with `*` in place of each claim.
+    pub(crate) fn pattern(self) -> Result<String, InvalidBindName> {
+        interpolate(self.text, |_| Some("*"))
+    }
+
     /// Interpolates the lowercased claim values. Missing values are treated as empty.
     pub fn compute<'v>(self, value: impl Fn(&str) -> Option<&'v str>) -> Result<String, InvalidBindName> {
         let name = interpolate(self.text, |name| Some(value(name).unwrap_or_default()))?;
@@ -57,7 +62,7 @@ impl BindName<'_> {
 
 impl BindType {
     /// Returns whether `name` is valid for this bind type.
-    fn accepts(self, name: &str) -> bool {
+    pub(crate) fn accepts(self, name: &str) -> bool {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         match self {
             Self::Service => is_identity_name(name),

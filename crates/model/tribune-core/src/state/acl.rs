@@ -36,7 +36,9 @@ use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 use crate::time::Timestamp;
 
-pub use explanation::{AccessExplanation, ChangedAccess, RightsChange, RuleRemedy};
+pub use explanation::{
+    AccessExplanation, ChangedAccess, PermissionHolder, PermissionHolders, RightsChange, RuleRemedy,
+};
 pub use hosts::{HostTableMarks, HostTableRecord};
 pub use journal::AclStamp;
 pub use lag::{AclLag, AclLagEffect};

@@ -142,7 +142,7 @@ impl<'a> StateChange<'a> {
         let old = self.state.nodes.get(&key);
         self.state.addresses.replace_node(old.map(|old| &**old), &node);
         self.state.journal.record_node(self.state.index, old.map(|old| &**old), &node.name);
-        self.recorder.record_node(&node, if old.is_some() { RecordChange::Changed } else { RecordChange::Added });
+        self.recorder.record_put_node(old.map(|old| &old.node.value), &node);
         // ACL rules match the exact spelling, so another one changes who sees the node's services in their list.
         if old.is_some_and(|old| old.node.value.name.as_str() != node.name.as_str() && !old.instances.is_empty()) {
             self.touched.insert(Topic::Services);

@@ -1,10 +1,14 @@
 //! Records change events while a command is applied, when both the old and the new record are available.
 
+mod query;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::acl::AclObject;
-use crate::change::{CHANGE_NAME_BYTES_MAX, Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
+use crate::acl::{AclObject, EnrolledHost, HostEnd};
+use crate::change::{
+    CHANGE_NAME_BYTES_MAX, Change, ChangedValue, FieldChange, KeyChange, RecordChange, SessionEnd, SettingKind,
+};
 use crate::check::is_maintenance_check;
 use crate::config_entry::ConfigEntry;
 use crate::federation::{DatacenterEntry, Restrictions};
@@ -14,6 +18,7 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance};
 use crate::session::Session;
 
 use super::acl::AclTable;
+use super::definition_text::DefinitionText;
 use super::tables::{InstanceRow, NodeRow};
 
 /// The changes of one command so far. The default recorder is a no-op.
@@ -30,6 +35,10 @@ impl ChangeRecorder {
         self.0.unwrap_or_default()
     }
 
+    fn is_recording(&self) -> bool {
+        self.0.is_some()
+    }
+
     fn record(&mut self, change: impl FnOnce() -> Change) {
         if let Some(changes) = &mut self.0 {
             changes.push(change());
@@ -37,18 +46,19 @@ impl ChangeRecorder {
     }
 
     pub(super) fn record_node(&mut self, node: &Node, what: RecordChange) {
-        self.record(|| Change::Node { node: node.name.clone(), what, address: node.address.clone() });
+        self.record(|| node_change(node, what, Vec::new()));
+    }
+
+    /// Records a written node.
+    pub(super) fn record_put_node(&mut self, old: Option<&Node>, new: &Node) {
+        match old {
+            Some(old) => self.record(|| node_change(new, RecordChange::Changed, FieldChange::between_nodes(old, new))),
+            None => self.record_node(new, RecordChange::Added),
+        }
     }
 
     pub(super) fn record_instance(&mut self, node: &Node, instance: &ServiceInstance, what: RecordChange) {
-        self.record(|| Change::Instance {
-            node: node.name.clone(),
-            instance: instance.id.clone(),
-            service: instance.name.clone(),
-            what,
-            address: instance.address.clone(),
-            port: instance.port,
-        });
+        self.record(|| instance_change(node, instance, what, Vec::new()));
     }
 
     /// Records a check's status transition.
@@ -85,7 +95,8 @@ impl ChangeRecorder {
         match old {
             None => self.record_instance(record, new, RecordChange::Added),
             Some(old) if old.service.value.name.folded() == new.name.folded() => {
-                self.record_instance(record, new, RecordChange::Changed);
+                let fields = || FieldChange::between_instances(&old.service.value, new);
+                self.record(|| instance_change(record, new, RecordChange::Changed, fields()));
             }
             Some(old) => {
                 self.record_instance(record, &old.service.value, RecordChange::Removed);
@@ -110,6 +121,26 @@ impl ChangeRecorder {
         if from != Some(new.status) {
             self.record_check(node, new, from, Some(new.status));
         }
+        if let Some(old) = old
+            && has_same_owner
+            && self.is_recording()
+        {
+            self.record_check_definition(node, old, new);
+        }
+    }
+
+    /// Records a new definition as a change of the check's instance or node, because those who follow the changes of
+    /// checks take each for a transition.
+    fn record_check_definition(&mut self, node: &NodeRow, old: &Check, new: &Check) {
+        let fields = FieldChange::between_checks(old, new);
+        if fields.is_empty() {
+            return;
+        }
+        let record = &node.node.value;
+        self.record(|| match new.service_id.as_ref().and_then(|id| node.instances.get(&id.folded())) {
+            Some(owner) => instance_change(record, &owner.service.value, RecordChange::Changed, fields),
+            None => node_change(record, RecordChange::Changed, fields),
+        });
     }
 
     pub(super) fn record_key(&mut self, old: Option<&KvEntry>, new: Option<&KvEntry>) {
@@ -138,7 +169,6 @@ impl ChangeRecorder {
     /// Records a changed ACL object. `table` supplies the names of the policies and roles that it links to.
     pub(super) fn record_acl(&mut self, table: &AclTable, old: Option<&AclObject>, new: Option<&AclObject>) {
         let Some(object) = new.or(old) else { return };
-        let definition = |object| ChangedValue::from(&KvValue::from(table.definition_text(object).into_bytes()));
         self.record(|| {
             let (kind, id, name) = object.public_names();
             Change::Acl {
@@ -146,9 +176,59 @@ impl ChangeRecorder {
                 id: id.into(),
                 name: name[..name.floor_char_boundary(CHANGE_NAME_BYTES_MAX)].into(),
                 what: RecordChange::between(old, new),
-                value: new.map(definition),
-                previous: old.map(definition),
+                value: new.map(|new| table.definition_text(new, old).into()),
+                previous: old.map(|old| table.definition_text(old, None).into()),
             }
+        });
+    }
+
+    /// Records the enrollment, absence, return or end of a host. `end` is the reason for the last.
+    pub(super) fn record_host(&mut self, old: Option<&EnrolledHost>, new: Option<&EnrolledHost>, end: Option<HostEnd>) {
+        let Some(host) = new.or(old) else { return };
+        self.record(|| Change::Acl {
+            object: "host".into(),
+            id: host.id.as_str().into(),
+            name: host.node.as_str().into(),
+            what: RecordChange::between(old, new),
+            value: new.map(|new| new.definition_text(None).into()),
+            previous: old.map(|old| old.definition_text(end).into()),
+        });
+    }
+
+    pub(super) fn record_backup_secret(&mut self) {
+        self.record(|| Change::Acl {
+            object: "backup-secret".into(),
+            id: "".into(),
+            name: "".into(),
+            what: RecordChange::Changed,
+            value: None,
+            previous: None,
+        });
+    }
+
+    /// Records a setting, given its old and its new description, unless those are equal.
+    pub(super) fn record_setting(&mut self, kind: SettingKind, name: &str, versions: [Option<DefinitionText>; 2]) {
+        let what = RecordChange::between(versions[0].as_ref(), versions[1].as_ref());
+        self.record_setting_as(kind, name, what, versions);
+    }
+
+    /// Like [`Self::record_setting`], for a setting that can have a description after its removal.
+    pub(super) fn record_setting_as(
+        &mut self,
+        kind: SettingKind,
+        name: &str,
+        what: RecordChange,
+        [old, new]: [Option<DefinitionText>; 2],
+    ) {
+        if old == new {
+            return;
+        }
+        self.record(|| Change::Config {
+            object: kind.as_str().into(),
+            name: name.into(),
+            what,
+            value: new.map(Into::into),
+            previous: old.map(Into::into),
         });
     }
 
@@ -195,5 +275,21 @@ impl ChangeRecorder {
         if let Some(changes) = &mut self.0 {
             changes.retain(|change| change.key().is_none_or(|key| !keys.contains(key)));
         }
+    }
+}
+
+fn node_change(node: &Node, what: RecordChange, fields: Vec<FieldChange>) -> Change {
+    Change::Node { node: node.name.clone(), what, address: node.address.clone(), fields }
+}
+
+fn instance_change(node: &Node, instance: &ServiceInstance, what: RecordChange, fields: Vec<FieldChange>) -> Change {
+    Change::Instance {
+        node: node.name.clone(),
+        instance: instance.id.clone(),
+        service: instance.name.clone(),
+        what,
+        address: instance.address.clone(),
+        port: instance.port,
+        fields,
     }
 }

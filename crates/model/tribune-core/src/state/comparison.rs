@@ -1,5 +1,7 @@
 //! Computes the change events for replacing one state with another.
 
+mod settings;
+
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
@@ -8,7 +10,10 @@ use super::State;
 use super::change_recorder::ChangeRecorder;
 use super::tables::NodeRow;
 use crate::change::{Change, RecordChange, SessionEnd};
+use crate::federation::DatacenterEntry;
 use crate::model::{Check, Versioned};
+
+pub(super) use settings::differing_entries;
 
 impl State {
     /// Returns the changes from `old` to this state. Structurally shared parts are skipped.
@@ -22,7 +27,7 @@ impl State {
                 }
                 DiffItem::Update { old: (_, old), new: (_, new) } => {
                     if old.node.value != new.node.value {
-                        recorder.record_node(&new.node.value, RecordChange::Changed);
+                        recorder.record_put_node(Some(&old.node.value), &new.node.value);
                     }
                     compare_contents(&mut recorder, old, new);
                 }
@@ -69,8 +74,23 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_config(Some(&old.value), None),
             }
         }
-        recorder.record_restrictions(old.federation.restrictions(), self.federation.restrictions());
+        self.compare_routing(old, &mut recorder);
+        self.compare_settings(old, &mut recorder);
         recorder.into_changes()
+    }
+
+    /// Compares the restrictions, the drains and the prepared queries.
+    fn compare_routing(&self, old: &State, recorder: &mut ChangeRecorder) {
+        recorder.record_restrictions(old.federation.restrictions(), self.federation.restrictions());
+        for (name, [_, entry]) in differing_entries(&old.federation.datacenters, &self.federation.datacenters) {
+            if self.federation.is_drained(name) != old.federation.is_drained(name) {
+                recorder.record_drain(entry.unwrap_or(&DatacenterEntry::new(name.clone())));
+            }
+        }
+        for (_, versions) in differing_entries(&old.queries.by_id, &self.queries.by_id) {
+            let [old, new] = versions.map(|query| query.map(|query| &query.value));
+            recorder.record_query(old, new);
+        }
     }
 }
 

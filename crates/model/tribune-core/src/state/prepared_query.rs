@@ -15,7 +15,7 @@ use crate::session::SessionId;
 /// The table of queries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PreparedQueryTable {
-    by_id: MeasuredMap<FoldedName, Arc<Versioned<PreparedQueryDefinition>>>,
+    pub(super) by_id: MeasuredMap<FoldedName, Arc<Versioned<PreparedQueryDefinition>>>,
     /// Names of non-template queries.
     names: PersistentMap<FoldedName, FoldedName>,
     /// Names of templates, of which one may be empty.
@@ -103,6 +103,7 @@ impl StateChange<'_> {
             return Ok(());
         }
 
+        self.recorder.record_query(old.map(|old| &old.value), Some(query));
         let created = old.map_or(self.index, |old| old.created);
         let stored = Versioned { value: query.clone(), created, modified: self.index };
         self.state.queries.insert_query(stored);
@@ -111,6 +112,7 @@ impl StateChange<'_> {
     }
 
     pub(super) fn remove_query(&mut self, id: &str) {
+        self.recorder.record_query(self.state.prepared_query(id).map(|old| &old.value), None);
         if self.state.queries.remove_query(&FoldedName::new(id)) {
             self.touched.insert(Topic::Queries);
         }

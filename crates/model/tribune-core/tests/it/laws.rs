@@ -2,6 +2,7 @@
 
 mod replay;
 
+mod audit;
 mod catalog_index;
 mod dns;
 mod filter;

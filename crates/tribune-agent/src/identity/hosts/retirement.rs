@@ -15,7 +15,7 @@ use http::StatusCode;
 use tokio::time::timeout;
 use tracing::{debug, info};
 use tribune_core::acl::{EnrolledHost, HostChange, TokenSecret};
-use tribune_core::{Authority, CallError};
+use tribune_core::{Authority, CallError, ChangeAuthor};
 use tribune_gossip::MemberStatus;
 use tribune_net::{ClientAddress, NodeEndpoint, TlsCredentials};
 use tribune_rpc::NodeCall;
@@ -78,8 +78,9 @@ impl LocalServer {
             return Err((StatusCode::CONFLICT, reason));
         }
 
+        let author = ChangeAuthor { accessor: Some(host.id.clone()), address: source, ..ChangeAuthor::default() };
         let change = if host.is_server { HostChange::Retire(host.id) } else { HostChange::Reap(vec![host.id]) };
-        let retired = self.replica.propose(&Authority::Unrestricted, change.into()).await;
+        let retired = self.replica.propose_by(Some(author), &Authority::Unrestricted, change.into()).await;
         retired.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         info!(node = %host.node, "freed the name of a host that is being reset");
         encode_message(&())

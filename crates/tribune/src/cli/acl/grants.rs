@@ -38,18 +38,25 @@ pub(super) struct RoleLinkArguments {
 /// The grants to add to a token's existing ones.
 #[derive(Debug, clap::Args)]
 pub(super) struct AppendedGrantArguments {
-    /// Adds a policy by ID or unique ID prefix.
-    #[arg(long, value_name = "ID")]
-    append_policy_id: Vec<String>,
-    /// Adds a policy by name.
-    #[arg(long, value_name = "NAME")]
-    append_policy_name: Vec<String>,
+    #[command(flatten)]
+    direct: AppendedDirectGrantArguments,
     /// Adds a role by ID or unique ID prefix.
     #[arg(long, value_name = "ID")]
     append_role_id: Vec<String>,
     /// Adds a role by name.
     #[arg(long, value_name = "NAME")]
     append_role_name: Vec<String>,
+}
+
+/// The policies and identities to add to the existing ones of a token or role.
+#[derive(Debug, clap::Args)]
+pub(super) struct AppendedDirectGrantArguments {
+    /// Adds a policy by ID or unique ID prefix.
+    #[arg(long, value_name = "ID")]
+    append_policy_id: Vec<String>,
+    /// Adds a policy by name.
+    #[arg(long, value_name = "NAME")]
+    append_policy_name: Vec<String>,
     /// Adds a service identity.
     #[arg(long, value_name = "SERVICE[:DATACENTER,…]")]
     append_service_identity: Vec<String>,
@@ -98,14 +105,21 @@ impl RoleLinkArguments {
 impl AppendedGrantArguments {
     /// Returns the grants specified by the flags, with ID prefixes resolved.
     pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<GrantsEntry> {
+        let roles = resolve_links::<RoleEntry>(scope, &self.append_role_name, &self.append_role_id)?;
+        Ok(GrantsEntry { roles, ..self.direct.resolve(scope)? })
+    }
+}
+
+impl AppendedDirectGrantArguments {
+    /// Returns the grants specified by the flags, with ID prefixes resolved.
+    pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<GrantsEntry> {
         let grants = GrantArguments {
             policy_id: self.append_policy_id.clone(),
             policy_name: self.append_policy_name.clone(),
             service_identity: self.append_service_identity.clone(),
             node_identity: self.append_node_identity.clone(),
         };
-        let roles = resolve_links::<RoleEntry>(scope, &self.append_role_name, &self.append_role_id)?;
-        Ok(GrantsEntry { roles, ..grants.resolve(scope)? })
+        grants.resolve(scope)
     }
 }
 

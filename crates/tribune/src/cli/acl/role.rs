@@ -3,7 +3,7 @@
 use anyhow::bail;
 use tribune_client::acl::{self, GrantsEntry, RoleEntry};
 
-use super::grants::{GrantArguments, GrantUpdate, summarize_grants};
+use super::grants::{AppendedDirectGrantArguments, GrantArguments, GrantUpdate, summarize_grants};
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByIdOrName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
@@ -43,13 +43,14 @@ pub(in crate::cli) struct RoleCreateArguments {
     scope: ScopeArguments,
 }
 
-/// Updates a role. Grants are added to the existing ones, and omitted fields are unchanged.
+/// Updates a role. Omitted fields are unchanged. The -append flags add grants, as for a token. As in Consul,
+/// -policy-name and the like also add to a role, although they replace a token's list. To replace, use -no-merge.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RoleUpdateArguments {
     /// ID of the role, or a unique prefix.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
-    /// New name of the role.
+    /// Name of the role. With -id, its new name.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
     /// Description of the role.
@@ -57,6 +58,8 @@ pub(in crate::cli) struct RoleUpdateArguments {
     description: String,
     #[command(flatten)]
     grants: GrantArguments,
+    #[command(flatten)]
+    appended: AppendedDirectGrantArguments,
     #[command(flatten)]
     templates: TemplateUpdateArguments,
     /// Clears omitted fields.
@@ -102,17 +105,32 @@ fn read(arguments: &ReadArguments<ByIdOrName>) -> CommandResult {
     if !id.is_empty() || name.is_empty() {
         return arguments.run::<RoleEntry>();
     }
-    let failure = format!("Error reading role {name:?}");
-    format.print::<RoleEntry>(&object::query_one(scope, &failure, acl::read_by_name(name), "name", name)?)
+    format.print(&read_named(scope, name)?)
+}
+
+fn read_named(scope: &ScopeArguments, name: &str) -> anyhow::Result<RoleEntry> {
+    object::query_one(scope, &format!("Error reading role {name:?}"), acl::read_by_name(name), "name", name)
 }
 
 fn update(arguments: &RoleUpdateArguments) -> CommandResult {
-    let RoleUpdateArguments { id, name, description, grants, templates, no_merge, format, scope } = arguments;
-    let id = object::determine_id_for_update::<RoleEntry>(scope, id)?;
-    let mut role = if *no_merge { RoleEntry { id, ..RoleEntry::default() } } else { object::read_current(scope, &id)? };
-    set_if_given(&mut role.name, name);
+    let RoleUpdateArguments { id, name, description, grants, appended, templates, no_merge, format, scope } = arguments;
+    let appended = appended.resolve(scope)?;
+    if *no_merge && appended != GrantsEntry::default() {
+        bail!("Cannot use -no-merge with the -append flags: it would remove the existing grants");
+    }
+    let mut role = if id.is_empty() && !name.is_empty() {
+        let found = read_named(scope, name)?;
+        if *no_merge { RoleEntry { id: found.id, name: found.name, ..RoleEntry::default() } } else { found }
+    } else {
+        let id = object::determine_id_for_update::<RoleEntry>(scope, id)?;
+        let mut role =
+            if *no_merge { RoleEntry { id, ..RoleEntry::default() } } else { object::read_current(scope, &id)? };
+        set_if_given(&mut role.name, name);
+        role
+    };
     set_if_given(&mut role.description, description);
     GrantUpdate::MERGE.apply(&mut role.grants, grants.resolve(scope)?);
+    GrantUpdate::MERGE.apply(&mut role.grants, appended);
     templates.apply_to(&mut role.grants)?;
     object::update(scope, format, &role)
 }

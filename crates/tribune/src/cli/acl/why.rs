@@ -1,4 +1,6 @@
-//! `tribune acl why`: explains which rule allows or denies an operation.
+//! `tribune acl why`: explains which rule allows or denies an operation, or who may perform it.
+
+mod holders;
 
 use std::process::ExitCode;
 
@@ -8,28 +10,36 @@ use tribune_client::{Client, Error};
 
 use super::object;
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, print};
+use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
 
 /// Exit code if the operation is denied. Exit code 1 means that there is no answer.
 const DENIED: u8 = 2;
 
 /// Explains which rule allows or denies an operation for a token, and how to change the outcome. Exits with 0 if it
-/// is allowed, 2 if it is denied, and 1 on an error.
+/// is allowed, 2 if it is denied, and 1 on an error. With -who, lists everyone who may perform it.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclWhyArguments {
     /// Accessor ID of the token, or a unique prefix. Defaults to the token used for this request.
     #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
     accessor: String,
+    /// Lists the tokens, roles, policies and binding rules that have the permission. Needs acl:read.
+    #[arg(long, conflicts_with = "accessor")]
+    who: bool,
     /// The permission (key:write, service:read, operator:read …), then the resource's name if it has one.
     #[arg(value_name = "RESOURCE:ACCESS [NAME]")]
     words: Vec<String>,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
 pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
-    let AclWhyArguments { accessor, words, scope } = arguments;
+    let AclWhyArguments { accessor, who, words, format, scope } = arguments;
     let mut request = parse_request(words)?;
+    if *who {
+        return holders::run(&words.join(" "), &request, format, scope);
+    }
     if !accessor.is_empty() {
         request.accessor_id = object::determine_id::<TokenEntry>(scope, accessor)?;
     }
@@ -40,8 +50,12 @@ pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
     let Some(explanation) = scope.connection.send("Error explaining the ACL decision", explain)? else {
         bail!("Error explaining the ACL decision: not supported by Consul");
     };
-    print(format_explanation(&words.join(" "), &explanation))?;
-    Ok(if explanation.allowed { ExitCode::SUCCESS } else { ExitCode::from(DENIED) })
+    let success = if format.is_json() {
+        succeed_with_json(&explanation)?
+    } else {
+        succeed_with(format_explanation(&words.join(" "), &explanation))?
+    };
+    Ok(if explanation.allowed { success } else { ExitCode::from(DENIED) })
 }
 
 /// Parses arguments such as `key:write app/x`.

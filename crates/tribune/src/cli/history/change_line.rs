@@ -8,6 +8,7 @@ use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance
 use tribune_api::invitation::describe_invitation_change;
 use tribune_api::traffic::describe_rule_change;
 use tribune_client::history::{AuthorBody, PastChangeBody, PastChangeKind};
+use tribune_core::SettingKind;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::value_diff::diff_lines;
@@ -112,6 +113,10 @@ impl ChangePrinter {
                 let session = change.session.as_ref().map(|session| format!("session {session}")).unwrap_or_default();
                 join_details(&action, &[session, value])
             }
+            PastChangeKind::Instance | PastChangeKind::Node if !change.fields.is_empty() => {
+                let fields: Vec<String> = change.fields.iter().map(|field| printable(&field.to_string())).collect();
+                format!("{action}  {}", fields.join(", "))
+            }
             PastChangeKind::Instance | PastChangeKind::Node => {
                 let port = change.port.map(|port| format!("port {port}")).unwrap_or_default();
                 join_details(&action, &[text(&change.address), port])
@@ -122,6 +127,9 @@ impl ChangePrinter {
             PastChangeKind::Acl if change.object.as_deref() == Some("invitation") => {
                 let described = change.value.as_deref().and_then(describe_invitation_change);
                 printable(described.as_deref().unwrap_or(&action))
+            }
+            PastChangeKind::Acl | PastChangeKind::Config if is_summarized(change) && !self.shows_diffs => {
+                join_details(&action, &[summarize_definition(change)])
             }
             PastChangeKind::Config => {
                 let shares =
@@ -150,12 +158,35 @@ fn is_ended_maintenance(change: &PastChangeBody) -> bool {
     is_maintenance(change) && [&change.from, &change.to].into_iter().flatten().all(|status| status == "passing")
 }
 
-/// Names the token, the client's address and the agent, as far as they are known.
+/// Returns whether the definition of a change's object is short enough for its line.
+fn is_summarized(change: &PastChangeBody) -> bool {
+    change.object.as_deref().is_some_and(|object| object == "host" || SettingKind::parse(object).is_some())
+}
+
+/// Lists the lines that a definition has lost, and then those that it has gained.
+fn summarize_definition(change: &PastChangeBody) -> String {
+    let [old, new] = [&change.previous, &change.value].map(|version| {
+        let bytes = STANDARD.decode(version.as_deref().unwrap_or_default()).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
+    });
+    let [lost, gained] = [(&old, &new), (&new, &old)].map(|(text, other)| {
+        text.lines().filter(|line| !other.lines().any(|other| other == *line)).collect::<Vec<_>>().join(", ")
+    });
+    if old.is_empty() || new.is_empty() || lost.is_empty() {
+        return lost + &gained;
+    }
+    format!("{lost} → {}", if gained.is_empty() { "(none)" } else { &gained })
+}
+
+/// Names the person, the token, the client's address and the agent, as far as they are known.
 fn describe_author(author: &AuthorBody) -> String {
-    let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
-    let token = match description.as_str() {
-        "" => (!accessor_id.is_empty()).then(|| format!("by token {}", short_id(accessor_id))),
-        _ => Some(format!("by \"{}\"", printable(description))),
+    let AuthorBody { accessor_id, person, descendant, address, agent, datacenter, .. } = author;
+    let token = match person {
+        Some(person) => {
+            let token = if *descendant { format!(" with {}", author.token_label()) } else { String::new() };
+            Some(format!("by {} ({}){token}", printable(&person.name), person.auth_method))
+        }
+        None => (!accessor_id.is_empty()).then(|| format!("by {}", author.token_label())),
     };
     let address = (!address.is_empty()).then(|| format!("from {address}"));
     let agent =
@@ -190,7 +221,7 @@ fn object_subject(change: &PastChangeBody) -> String {
         [&change.object, &change.object_id, &change.object_name].map(|it| it.as_deref().unwrap_or_default());
     match object {
         "prefix" if name.is_empty() => "all keys".to_owned(),
-        _ if name.is_empty() => format!("{object} {}", short_id(id)),
+        _ if name.is_empty() => format!("{object} {}", short_id(id)).trim_end().to_owned(),
         "invitation" => format!("{object} {}", short_id(id)),
         "token" | "binding-rule" => format!("{object} {} \"{name}\"", short_id(id)),
         _ => format!("{object} {name}"),
@@ -306,6 +337,37 @@ mod tests {
             json!({"Kind": "check", "Node": "n1", "CheckID": id, "From": from, "To": to, "Output": "disk"})
         });
         assert_eq!(render(json!(changes)), "n1  entered maintenance  disk\nn1  left maintenance\n".repeat(2));
+    }
+
+    #[test]
+    fn a_description_cannot_pass_for_a_person() {
+        let person = json!({"AuthMethod": "company", "Subject": "1", "Name": "user1@example.com"});
+        let authors = [
+            json!({"AccessorID": "a", "Description": "a login", "Person": person}),
+            json!({"AccessorID": "a", "Description": "ci", "Person": person, "Descendant": true}),
+            json!({"AccessorID": "a", "Description": "\" by user1@example.com (company) with \"ci"}),
+        ];
+        let changes = authors.map(|author| json!({"Kind": "key", "What": "removed", "Key": "k", "Author": author}));
+        let expected = "\
+key k  removed  by user1@example.com (company)
+key k  removed  by user1@example.com (company) with \"ci\"
+key k  removed  by \"' by user1@example.com (company) with 'ci\"
+";
+        assert_eq!(render(json!(changes)), expected);
+    }
+
+    #[test]
+    fn a_line_lists_the_changed_fields() {
+        let fields = json!([{"Field": "weight", "From": "1", "To": "5"}, {"Field": "tags", "To": "v2"}]);
+        let [previous, value] = ["a: 1\nb: 2\n", "a: 1\nb: 3\n"].map(|text| STANDARD.encode(text));
+        let changes = json!([
+            {"Kind": "instance", "What": "changed", "ServiceID": "web", "Node": "n1", "Port": 80, "Fields": fields},
+            {"Kind": "config", "What": "changed", "Object": "query", "ObjectName": "web", "Previous": previous, "Value": value},
+        ]);
+        assert_eq!(
+            render(changes),
+            "web on n1  changed  weight 1 → 5, tags (none) → v2\nquery web  changed  b: 2 → b: 3\n"
+        );
     }
 
     #[test]

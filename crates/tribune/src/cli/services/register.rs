@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use tribune_client::Client;
 use tribune_client::agent::{ServiceDefinition, TaggedAddress};
 
 use super::{change_service, definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
-use crate::cli::output::{CommandResult, print};
+use crate::cli::output::{CommandResult, print, replace_controls};
 use crate::cli::own_datacenter::require_own_datacenter;
 
 /// Registers services with the local agent, from files (HCL or JSON, as in its configuration) or from flags.
@@ -65,14 +66,19 @@ pub(super) fn run(arguments: &ServicesRegisterArguments) -> CommandResult {
     require_own_datacenter(&arguments.scope)?;
     let config = arguments.scope.connection.build_config()?;
     block_on(async {
+        let mut node = None;
         for service in &services {
             let failure = format!("Error registering service {:?}", service.name);
-            let changed =
-                change_service(&config, service, async |client| client.register_service(service).await).await?;
-            if let Err(error) = changed {
-                return end_failed_change(&failure, &error, &service.name);
+            let register = async |client: Client| client.register_service_and_get_node(service).await;
+            match change_service(&config, service, register).await? {
+                Ok(name) => node = name,
+                Err(error) => return end_failed_change(&failure, &error, &service.name),
             }
             print(format!("Registered service: {}\n", service.name))?;
+        }
+        // Scripts parse the standard output, so that stays as in Consul.
+        if let Some(node) = node {
+            eprintln!("Registered on node {}.", replace_controls(&node));
         }
         Ok(ExitCode::SUCCESS)
     })

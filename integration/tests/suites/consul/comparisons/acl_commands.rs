@@ -51,7 +51,7 @@ acl role create -name plain -policy-name ops -meta -format json
 = acl role read -name dev
 = acl role read -name nobody
 = acl role read -id {dev} -format json
-acl role update -name dev
+acl role update -description x
 acl role update -id {dev} -description x -service-identity web:dc2 -service-identity db -policy-name empty
 acl role update -id {dev} -name dev2 -no-merge
 acl token create

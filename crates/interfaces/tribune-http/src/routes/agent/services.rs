@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::Instant;
 use tribune_api::agent::ServiceDefinition;
 use tribune_api::convert::ServiceSpec;
@@ -82,7 +82,7 @@ async fn get_service(
     Ok(([(CONTENT_HASH, value)], JsonBody::from(json::to_vec(&shown, query.layout)?)).into_response())
 }
 
-async fn register_service(context: Authorized<AgentContext>, query: Query, body: Bytes) -> Result<(), Error> {
+async fn register_service(context: Authorized<AgentContext>, query: Query, body: Bytes) -> Result<HeaderMap, Error> {
     let service = ServiceSpec::try_from(ServiceDefinition::from_body(&body)?)?;
     let replace = match query.get("replace-existing-checks") {
         None => false,
@@ -104,7 +104,9 @@ async fn register_service(context: Authorized<AgentContext>, query: Query, body:
     if let Some(sidecar) = service.sidecar {
         registrar.register_service(sidecar.instance, sidecar.checks, replace).await?;
     }
-    Ok(())
+    // A service's token may not read `/v1/agent/self`.
+    let node = HeaderValue::from_bytes(context.origin.node.as_str().as_bytes()).ok();
+    Ok(node.map(|node| (HeaderName::from_static(headers::REGISTERED_NODE), node)).into_iter().collect())
 }
 
 async fn deregister_service(context: Authorized<AgentContext>, id: PathTail) -> Result<(), Error> {

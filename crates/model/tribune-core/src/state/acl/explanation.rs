@@ -1,10 +1,17 @@
 //! Explanations of access decisions, and previews of a policy change's effect on tokens.
 
+mod holders;
+
 use super::{AccessScope, AclTable, GrantedRules};
-use crate::acl::{Access, AccessLevel, AclObject, AclPolicy, AclToken, Permission, Resource, Rights, Rule};
+use crate::acl::{
+    Access, AccessLevel, AclObject, AclPolicy, AclToken, DefaultPolicy, Permission, Resource, Rights, Rule,
+};
 use crate::ids::Index;
 use crate::model::Versioned;
 use crate::time::Timestamp;
+
+use holders::RuleVerdict;
+pub use holders::{PermissionHolder, PermissionHolders};
 
 /// A suffix that turns a prefix into a probe name with no rule of its own. No real name ends with it.
 const ANY_REST: char = char::MAX;
@@ -60,12 +67,8 @@ impl AclTable {
         permission: &Permission,
     ) -> AccessExplanation<'a> {
         let granted = token.map(|token| self.rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
-        let rights = Rights::new(scope.default, granted.iter().flat_map(|granted| granted.rules.iter()));
-        let rule = rights.deciding_rule(permission.resource, &permission.name).or_else(|| match permission.resource {
-            Resource::Mesh | Resource::Peering => rights.deciding_rule(Resource::Operator, ""),
-            _ => None,
-        });
-        let is_allowed = rights.include(permission);
+        let rules = granted.iter().flat_map(|granted| granted.rules.iter());
+        let RuleVerdict { is_allowed, rule } = decide(scope.default, rules, permission);
         let sources = rule.as_ref().map(|rule| sources_of(rule, granted)).unwrap_or_default();
         AccessExplanation { is_allowed, remedy: remedy(permission, rule.as_ref(), is_allowed), rule, sources }
     }
@@ -91,6 +94,19 @@ impl AclTable {
         let changes = tokens.map(|token| compare_rights(token, &rules, &rights(self, token), &rights(&after, token)));
         changes.filter(|change| !change.gained.is_empty() || !change.lost.is_empty()).collect()
     }
+}
+
+fn decide<'a>(
+    default: DefaultPolicy,
+    rules: impl IntoIterator<Item = &'a Rule>,
+    permission: &Permission,
+) -> RuleVerdict {
+    let rights = Rights::new(default, rules);
+    let rule = rights.deciding_rule(permission.resource, &permission.name).or_else(|| match permission.resource {
+        Resource::Mesh | Resource::Peering => rights.deciding_rule(Resource::Operator, ""),
+        _ => None,
+    });
+    RuleVerdict { is_allowed: rights.include(permission), rule }
 }
 
 /// Returns the sources of `rule`. Service rules imply intention rules unless those are explicit.
@@ -167,7 +183,7 @@ fn compare_rights<'a>(token: &'a AclToken, rules: &[&Rule], before: &Rights, aft
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::{AclId, DefaultPolicy, Grants, TokenSecret};
+    use crate::acl::{AclId, Grants, TokenSecret};
     use crate::ids::DatacenterName;
 
     fn id(number: u8) -> AclId {

@@ -36,12 +36,12 @@ pub(super) const ABSENT_HOSTS_MAX: usize = 8192;
 /// The hosts of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(in crate::state) struct HostTable {
-    by_id: PersistentMap<AclId, EnrolledHost>,
+    pub(super) by_id: PersistentMap<AclId, EnrolledHost>,
     by_name: PersistentMap<FoldedName, AclId>,
     by_key: PersistentMap<HostPublicKey, AclId>,
     /// The operator of each host, by its own accessor ID.
     pub(super) operators: PersistentMap<AclId, Arc<HostOperator>>,
-    former: PersistentMap<FoldedName, FormerHost>,
+    pub(super) former: PersistentMap<FoldedName, FormerHost>,
     marks: HostTableMarks,
 }
 
@@ -341,7 +341,9 @@ impl StateChange<'_> {
     pub(in crate::state) fn mark_present(&mut self, name: &NodeName) {
         let absent = self.state.acl.host_named(name.as_str()).filter(|host| host.absent_since.is_some());
         if let Some(host) = absent.cloned() {
-            self.state.acl.hosts.insert(EnrolledHost { absent_since: None, ..host });
+            let present = EnrolledHost { absent_since: None, ..host.clone() };
+            self.recorder.record_host(Some(&host), Some(&present), None);
+            self.state.acl.hosts.insert(present);
             self.touched.insert(Topic::Acl);
         }
     }

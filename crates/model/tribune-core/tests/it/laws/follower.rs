@@ -44,7 +44,7 @@ impl Follower {
     /// Applies one change, which must be consistent with the earlier ones.
     pub(crate) fn follow(&mut self, change: &Change) {
         match change {
-            Change::Node { node, what, address } => {
+            Change::Node { node, what, address, .. } => {
                 let name = node.folded();
                 assert_eq!(self.nodes.contains_key(&name), *what != RecordChange::Added, "{change:?}");
                 if *what != RecordChange::Removed {

@@ -180,7 +180,7 @@ impl Console {
         self.sees(".revisions li:first-child", r#"Restore earlier value − {"size":40} + {"size":4}"#);
         self.click("Restore earlier value");
         self.click("Save");
-        self.sees(".revisions li:first-child", "by Maria");
+        self.sees(".revisions li:first-child", "by \"Maria\"");
 
         let entry = self.send(MANAGEMENT, "GET", &format!("/v1/kv/{KEY}"), "").json().unwrap();
         assert_eq!((&entry[0]["Value"], &entry[0]["Flags"]), (&json!("eyJzaXplIjo0MH0="), &json!(7)));
@@ -205,7 +205,7 @@ impl Console {
 
         self.open("dc1");
         self.sees("h1", "No service is failing");
-        self.sees("aside", "web-1 entered maintenance: kernel upgrade by Maria");
+        self.sees("aside", "web-1 entered maintenance: kernel upgrade by \"Maria\"");
         self.open("dc1/services/web");
         self.click(&format!("End maintenance of {target}"));
         self.click("End maintenance");
@@ -253,7 +253,7 @@ impl Console {
     fn check_the_audit_trail(&self, viewer: &str) {
         self.open("dc1/history");
         self.click("Audit trail");
-        self.sees(".changes", "Token Wallboard was created Diff by Maria from 127.");
+        self.sees(".changes", "Token Wallboard was created Diff by \"Maria\" from 127.");
         let secrets = [MANAGEMENT, &self.maria, &self.deploy, viewer];
         let mut copies = vec![self.html().into_bytes()];
         let nodes = self.federation.dcs().iter().flat_map(|dc| dc.servers().map(|server| dc.node(server)));
