@@ -54,7 +54,7 @@ jobs:
       # Every suite gets these, so that none lacks them when it gains a test.
       - uses: ./.github/actions/install-tools
         with:
-          tools: go micromamba
+          tools: go micromamba node
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       - run: .ci/suite ${{ matrix.script }}
 

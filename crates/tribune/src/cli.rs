@@ -128,7 +128,7 @@ enum TribuneCommand {
     Leave(ConnectionArguments),
     Lock(lock::LockArguments),
     Login(login::LoginArguments),
-    /// Destroys the request's token, which must have been created by `tribune login`.
+    /// Ends the remembered login, or destroys the given token, which must have been created by `tribune login`.
     Logout(ScopeArguments),
     Maint(maint::MaintArguments),
     Man(man::ManArguments),
@@ -266,7 +266,7 @@ fn misuse_code(words: &[OsString]) -> ExitCode {
 
 /// Returns a command's exit code, printing the error if it failed.
 fn end_with(result: CommandResult) -> ExitCode {
-    result.unwrap_or_else(|error| {
+    let exit_code = result.unwrap_or_else(|error| {
         // The error may quote a file or standard input.
         let text = format!("{error:#}");
         eprintln!("{}", hide_invitations(&text));
@@ -275,7 +275,11 @@ fn end_with(result: CommandResult) -> ExitCode {
             connection::suggest_credential();
         }
         ExitCode::FAILURE
-    })
+    });
+    if exit_code != ExitCode::SUCCESS {
+        connection::explain_login();
+    }
+    exit_code
 }
 
 /// Builds the tree of all commands and flags.

@@ -20,6 +20,7 @@ pub(crate) mod federation;
 pub(crate) mod healing;
 mod history;
 mod leases;
+pub(crate) mod login;
 mod metrics;
 mod nacos;
 mod once_per;

@@ -176,7 +176,7 @@ async fn no_keys(request: &PageRequest, prefix: &str, is_copy: bool) -> Html {
         section.empty {
             @if matches!(Reader::find(&request.own_api()).await, Reader::Anonymous) {
                 h2 { "You are not logged in" }
-                p { "Anonymous users can read no keys here. Log in with an ACL token." }
+                p { "Anonymous users can read no keys here. Log in to see more." }
                 (login)
             } @else if request.api.token.is_some() && request.api.withholds_token() {
                 h2 { "No keys that anonymous users can read" }

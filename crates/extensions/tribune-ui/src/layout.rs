@@ -216,7 +216,7 @@ fn reader_link(request: &PageRequest, reader: &Reader) -> Html {
         @match reader {
             Reader::Everybody => "",
             Reader::Anonymous => a.reader href=(login) { (user_icon) "Log in" },
-            Reader::Named { name, .. } => a.reader href=(login) title="Your token" { (user_icon) span { (name) } },
+            Reader::Named { name, .. } => a.reader href=(login) title="Your login" { (user_icon) span { (name) } },
         }
     }
 }
@@ -280,7 +280,7 @@ fn key_help() -> Html {
 pub(crate) async fn unreadable(request: &PageRequest) -> Option<Html> {
     let (title, advice) = match Reader::find(&request.own_api()).await {
         Reader::Everybody => return None,
-        Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
+        Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in to see more."),
         Reader::Named { .. } => ("Your token has no read access here", "Log in with a token whose policies grant it."),
     };
     Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(request)) } })

@@ -100,6 +100,8 @@ pub fn router(agent: InProcessAgent, config: Config) -> Router {
         .route("/assets/{name}", get(assets::get_asset))
         .route("/login", get(session::show_login).post(session::log_in))
         .route("/login/resume", get(session::resume::check).post(session::resume::log_in))
+        .route("/login/oidc", post(session::single_sign_on::start))
+        .route("/oidc/callback", get(session::single_sign_on::finish))
         .route("/logout", post(session::log_out))
         .route("/{dc}", get(overview::show))
         .route("/{dc}/send-token", post(token_consent::confirm))

@@ -27,7 +27,16 @@ const SESSIONS_MAX: usize = 4096;
 /// Each key seals one message, so the nonce can be constant.
 const NONCE: [u8; NONCE_LEN] = [0; NONCE_LEN];
 
-type LoginId = [u8; 16];
+pub(crate) type LoginId = [u8; 16];
+
+/// Where a session has its token from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TokenSource {
+    /// The user has typed it, and may also use it elsewhere.
+    Typed,
+    /// It was issued for this session, so logging out deletes it.
+    SingleSignOn,
+}
 
 /// The login sessions of one agent. Clones share them, so that they survive a configuration reload.
 #[derive(Clone, Default)]
@@ -36,6 +45,7 @@ pub struct LoginSessions(Arc<Mutex<BTreeMap<LoginId, StoredLogin>>>);
 struct StoredLogin {
     key: LessSafeKey,
     accessor: String,
+    source: TokenSource,
     /// The only network from which the session may be used, if the browser's address is known.
     network: Option<IpAddr>,
     expires: Instant,
@@ -47,12 +57,20 @@ struct StoredLogin {
 #[derive(Debug, Clone)]
 pub(crate) struct LoginSession {
     pub(crate) id: LoginId,
+    pub(crate) source: TokenSource,
     sessions: LoginSessions,
 }
 
 impl LoginSessions {
     /// Starts a session and returns the value of its cookie, or `None` if the system provides no randomness.
-    pub(crate) fn start(&self, secret: &str, accessor: &str, browser: Option<IpAddr>, ttl: Duration) -> Option<String> {
+    pub(crate) fn start(
+        &self,
+        secret: &str,
+        accessor: &str,
+        source: TokenSource,
+        browser: Option<IpAddr>,
+        ttl: Duration,
+    ) -> Option<String> {
         let mut id = LoginId::default();
         let mut key = [0; 32];
         let random = SystemRandom::new();
@@ -70,7 +88,7 @@ impl LoginSessions {
         let token_recipients = BTreeSet::new();
         sessions.insert(
             id,
-            StoredLogin { key, accessor: accessor.to_owned(), network, expires: now + ttl, token_recipients },
+            StoredLogin { key, accessor: accessor.to_owned(), source, network, expires: now + ttl, token_recipients },
         );
         Some(URL_SAFE_NO_PAD.encode([&id[..], &sealed].concat()))
     }
@@ -87,7 +105,12 @@ impl LoginSessions {
         let secret = session.key.open_in_place(Nonce::assume_unique_for_key(NONCE), Aad::empty(), sealed).ok()?;
         let mut token = HeaderValue::from_bytes(secret).ok()?;
         token.set_sensitive(true);
-        Some((LoginSession { id: *id, sessions: self.clone() }, token))
+        Some((LoginSession { id: *id, source: session.source, sessions: self.clone() }, token))
+    }
+
+    /// Ends a session, if it still exists.
+    pub(crate) fn end(&self, id: &LoginId) {
+        self.0.lock().remove(id);
     }
 }
 
@@ -110,7 +133,7 @@ impl LoginSession {
     }
 
     pub(crate) fn end(&self) {
-        self.sessions.0.lock().remove(&self.id);
+        self.sessions.end(&self.id);
     }
 }
 
@@ -150,7 +173,7 @@ mod tests {
     #[test]
     fn cookie_is_rejected_if_modified_or_from_another_address() {
         let sessions = LoginSessions::default();
-        let cookie = sessions.start("secret", "a", Some(BROWSER), HOUR).unwrap();
+        let cookie = sessions.start("secret", "a", TokenSource::Typed, Some(BROWSER), HOUR).unwrap();
         assert_eq!(sessions.open(&cookie, BROWSER).unwrap().1, "secret");
         assert!(sessions.open(&cookie, [10, 0, 0, 2].into()).is_none());
         let bytes = URL_SAFE_NO_PAD.decode(&cookie).unwrap();
@@ -165,9 +188,9 @@ mod tests {
     #[test]
     fn repeated_logins_do_not_end_the_sessions_of_other_tokens() {
         let sessions = LoginSessions::default();
-        let other = sessions.start("other", "a", None, HOUR).unwrap();
+        let other = sessions.start("other", "a", TokenSource::Typed, None, HOUR).unwrap();
         for _ in 0..2 * SESSIONS_PER_TOKEN_MAX {
-            sessions.start("greedy", "b", None, HOUR).unwrap();
+            sessions.start("greedy", "b", TokenSource::Typed, None, HOUR).unwrap();
         }
         assert_eq!(sessions.0.lock().len(), 1 + SESSIONS_PER_TOKEN_MAX);
         assert!(sessions.open(&other, BROWSER).is_some());

@@ -1,6 +1,7 @@
 //! Logging in and out, the session cookie, and the token that protects forms against cross-site request forgery.
 
 pub(crate) mod resume;
+pub(crate) mod single_sign_on;
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -8,18 +9,19 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use maud::{Html, html};
 use tribune_api::QueryParameters;
-use tribune_api::acl::TokenEntry;
+use tribune_api::acl::{ACL_NOT_FOUND, TokenEntry};
 use tribune_api::duration_text::DurationPrecision::TwoUnits;
 use tribune_api::duration_text::format_duration;
 use tribune_api::headers::FORWARDED_FOR;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::layout::{Content, Tab};
-use crate::login_sessions::LoginSession;
+use crate::login_sessions::{LoginSession, TokenSource};
 use crate::page_request::{PageRequest, see_other};
 use crate::submitted_form::{RejectedForm, SubmittedForm};
 use crate::{Config, Site};
@@ -105,7 +107,7 @@ pub(crate) enum Reader {
     Everybody,
     /// A user without a valid token.
     Anonymous,
-    /// A user with a token, identified by its description.
+    /// A user with a token, identified by their name, or else by its description.
     Named { name: String, is_local: bool },
 }
 
@@ -113,34 +115,46 @@ impl Reader {
     pub(crate) async fn find(api: &ApiSession) -> Self {
         match api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await {
             Ok(own) if own.value.accessor_id == ANONYMOUS => Self::Anonymous,
-            Ok(own) => {
-                let TokenEntry { accessor_id, description, local: is_local, .. } = own.value;
-                Self::Named { name: if description.is_empty() { accessor_id } else { description }, is_local }
-            }
+            Ok(own) => Self::Named { name: own.value.user_name().to_owned(), is_local: own.value.local },
             Err(failure) if failure.status == StatusCode::FORBIDDEN => Self::Anonymous,
             Err(_) => Self::Everybody,
         }
     }
 }
 
+/// Why the last attempt to log in has failed.
+#[derive(Debug, Clone, Copy)]
+enum LoginRefusal<'a> {
+    None,
+    OfToken(&'a str),
+    OfProvider(&'a str),
+}
+
 pub(crate) async fn show_login(request: PageRequest) -> Response {
-    login_page(&request, request.query.get("from"), None).await
+    login_page(&request, request.query.get("from"), LoginRefusal::None).await
 }
 
 /// Responds with the login form, which leads to the page `from`. A user who is logged in can also log out there.
-async fn login_page(request: &PageRequest, from: Option<&str>, error: Option<&str>) -> Response {
+async fn login_page(request: &PageRequest, from: Option<&str>, refusal: LoginRefusal<'_>) -> Response {
     let mut own = None;
     if request.api.token.is_some() {
         own = request.api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await.ok();
     }
     let base = &request.site.config.content_path;
     let form_token = request.form_token.field_for_anybody(&request.site);
+    let offered = single_sign_on::list_methods(request).await;
+    let has_provider = !offered.methods.is_empty();
+    let (token_error, provider_error) = match refusal {
+        LoginRefusal::None => (None, None),
+        LoginRefusal::OfToken(text) => (Some(text), None),
+        LoginRefusal::OfProvider(text) => (None, Some(text)),
+    };
 
     let body = html! {
         section.empty.panel.form {
             @if let Some(own) = own {
                 h1 { "Logged in" }
-                p { strong { (own.value.description) } " " code { (own.value.accessor_id) } }
+                p { strong { (own.value.user_name()) } " " code { (own.value.accessor_id) } }
                 form method="post" action={ (base) "logout" } {
                     (form_token)
                     div.buttons { button { "Log out" } }
@@ -149,21 +163,22 @@ async fn login_page(request: &PageRequest, from: Option<&str>, error: Option<&st
             } @else {
                 h1 { "Log in" }
             }
+            (single_sign_on::buttons(request, &offered, from, provider_error))
             p { "You will see what the token can read. The session expires after " (format_duration(request.site.config.session_ttl, TwoUnits)) ", or when you close the browser." }
             form method="post" action={ (base) "login" } {
                 (form_token)
                 input type="hidden" name="from" value=[from];
-                (secret_field(error))
-                div.buttons { button.primary { "Log in" } }
+                (secret_field(token_error, !has_provider))
+                div.buttons { button.primary[!has_provider] { "Log in" } }
             }
         }
     };
     request.respond(Ok(Content::new(Tab::None, "Log in", body))).await
 }
 
-fn secret_field(error: Option<&str>) -> Html {
+fn secret_field(error: Option<&str>, has_focus: bool) -> Html {
     html! {
-        label { "Token secret ID" input type="password" name="token" autocomplete="off" required autofocus; }
+        label { "Token secret ID" input type="password" name="token" autocomplete="off" required autofocus[has_focus]; }
         @if let Some(error) = error { p.bad role="alert" { (error) } }
     }
 }
@@ -172,10 +187,10 @@ pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { mut request, fiel
     match replace_login(&mut request, &headers, &fields).await {
         Ok(cookie) => {
             let mut response = see_other(return_link(&request.site, &fields));
-            set_cookie(&mut response, &request.site, &headers, &cookie, "");
+            set_cookie(&mut response, &request.site, is_from_https(&headers), &cookie, "");
             response
         }
-        Err(failure) => login_page(&request, fields.get("from"), Some(&failure.text)).await,
+        Err(failure) => login_page(&request, fields.get("from"), LoginRefusal::OfToken(&failure.text)).await,
     }
 }
 
@@ -218,8 +233,14 @@ fn explain_refusal(failure: ApiFailure, datacenter: &str) -> ApiFailure {
 
 /// Returns the page that a form came from, or the start page unless that is a page of this UI.
 pub(crate) fn return_link<'a>(site: &'a Site, fields: &'a QueryParameters) -> &'a str {
+    own_page(site, fields.get("from"))
+}
+
+/// Returns `link` if it is a page of this UI, and otherwise the start page.
+fn own_page<'a>(site: &'a Site, link: Option<&'a str>) -> &'a str {
     let base = site.config.content_path.as_str();
-    fields.get("from").filter(|from| from.starts_with(base) && !from.contains(['\\', '\n'])).unwrap_or(base)
+    link.filter(|link| link.starts_with(base) && !link.contains(|it: char| it == '\\' || it.is_control()))
+        .unwrap_or(base)
 }
 
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.
@@ -229,40 +250,84 @@ async fn start_session(request: &PageRequest, headers: &HeaderMap, secret: &str)
     };
     let api = ApiSession { token: Some(token), login: None, ..request.api.clone() };
     let own = api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await?.value;
+    open_session(request, headers, secret, &own.accessor_id, TokenSource::Typed)
+}
+
+/// Starts a session with a valid token, and returns the value of its cookie.
+fn open_session(
+    request: &PageRequest,
+    headers: &HeaderMap,
+    secret: &str,
+    accessor: &str,
+    source: TokenSource,
+) -> Result<String, ApiFailure> {
     // The next request may come through another instance of the proxy.
     let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
     let config = &request.site.config;
-    let browser = (!is_proxied).then_some(api.reader.0);
-    config.sessions.start(secret, &own.accessor_id, browser, config.session_ttl).ok_or_else(|| ApiFailure {
+    let browser = (!is_proxied).then_some(request.api.reader.0);
+    config.sessions.start(secret, accessor, source, browser, config.session_ttl).ok_or_else(|| ApiFailure {
         status: StatusCode::INTERNAL_SERVER_ERROR,
         text: "failed to generate a session key: try again".to_owned(),
     })
 }
 
 pub(crate) async fn log_out(headers: HeaderMap, form: Result<SubmittedForm, RejectedForm>) -> Response {
-    let request = match form {
+    let mut request = match form {
         Ok(form) => form.request,
         // The form has expired together with the login, so the user has what they wanted.
         Err(rejected) if rejected.request.api.login.is_none() => rejected.request,
         Err(rejected) => return rejected.into_response(),
     };
-    if let Some(login) = &request.api.login {
-        login.end();
-    }
-    let mut response = see_other(&request.site.config.content_path);
-    set_cookie(&mut response, &request.site, &headers, "", "; Max-Age=0");
+    let mut response = match end_login(&mut request).await {
+        Ok(()) => see_other(&request.site.config.content_path),
+        Err(failure) => {
+            let body = html! {
+                section.empty {
+                    h1 { "Logged out, but the token remains" }
+                    p { "This browser no longer has your token. It could not be deleted, so it may be valid until it expires." }
+                    p.muted { code { (failure.text) } }
+                }
+            };
+            request.respond(Ok(Content::new(Tab::None, "Logged out", body))).await
+        }
+    };
+    set_cookie(&mut response, &request.site, is_from_https(&headers), "", "; Max-Age=0");
     response
 }
 
-fn set_cookie(response: &mut Response, site: &Site, headers: &HeaderMap, value: &str, more: &str) {
+/// Ends the session, and deletes its token if that was issued for it. `request` then acts for an anonymous user.
+async fn end_login(request: &mut PageRequest) -> Result<(), ApiFailure> {
+    let Some(login) = request.api.login.take() else { return Ok(()) };
+    login.end();
+    let api = request.own_api();
+    request.api.token = None;
+    if login.source == TokenSource::Typed {
+        return Ok(());
+    }
+    match api.call(Method::POST, ApiTarget::new("/v1/acl/logout"), Bytes::new()).await {
+        Err(failure) if !failure.text.contains(ACL_NOT_FOUND) => Err(failure),
+        // An unknown token has already expired or been deleted.
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether a form was submitted over HTTPS. Browsers send the page's origin with it.
+fn is_from_https(headers: &HeaderMap) -> bool {
+    headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"))
+}
+
+/// Sets the session cookie.
+fn set_cookie(response: &mut Response, site: &Site, is_secure: bool, value: &str, more: &str) {
     let base = &site.config.content_path;
-    // Browsers send the page's origin with a form submission.
-    let is_secure = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
+    let cookie = format!("{}={value}; Path={base}; HttpOnly; SameSite=Strict{more}", site.cookie_name);
+    append_cookie(response, &cookie, is_secure);
+}
+
+fn append_cookie(response: &mut Response, cookie: &str, is_secure: bool) {
     let secure_flag = if is_secure { "; Secure" } else { "" };
-    let cookie = format!("{}={value}; Path={base}; HttpOnly; SameSite=Strict{secure_flag}{more}", site.cookie_name);
-    if let Ok(mut cookie) = HeaderValue::from_str(&cookie) {
+    if let Ok(mut cookie) = HeaderValue::from_str(&format!("{cookie}{secure_flag}")) {
         cookie.set_sensitive(true);
-        response.headers_mut().insert(SET_COOKIE, cookie);
+        response.headers_mut().append(SET_COOKIE, cookie);
     }
 }
 
@@ -275,7 +340,8 @@ mod tests {
         let secret = FormSecret::default();
         let sessions = crate::LoginSessions::default();
         let log_in = || {
-            let cookie = sessions.start("secret", "a", None, std::time::Duration::from_secs(3600)).unwrap();
+            let cookie =
+                sessions.start("secret", "a", TokenSource::Typed, None, std::time::Duration::from_secs(3600)).unwrap();
             sessions.open(&cookie, [10, 0, 0, 1].into()).map(|(login, _)| login)
         };
         let readers = [log_in(), log_in(), None];

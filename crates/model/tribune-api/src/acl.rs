@@ -24,6 +24,7 @@ mod sign_in;
 mod template;
 mod token;
 mod usage;
+mod user_name;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

@@ -12,6 +12,7 @@ use super::output::{CommandResult, replace_controls, succeed_with};
 const CA_STATUS_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) fn run(connection: &ConnectionArguments) -> CommandResult {
+    connection.require_chosen_agent()?;
     let advice = connection.send("Error leaving", async |client| {
         client.resolve_agents().await;
         let advice = timeout(CA_STATUS_WAIT, Box::pin(signing_key_advice(&client))).await;

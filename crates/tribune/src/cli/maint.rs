@@ -65,6 +65,9 @@ pub(super) struct MaintArguments {
 pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     validate(arguments)?;
     let MaintArguments { enable, disable, .. } = *arguments;
+    if (enable || disable) && arguments.node.is_none() {
+        arguments.connection.require_chosen_agent()?;
+    }
     if let Some(pause) = arguments.drain {
         arguments.format.require_text("without -enable and -disable")?;
         return drain::run(arguments, pause);

@@ -12,7 +12,7 @@ use tribune_client::{Client, Config};
 use tribune_core::parse_bool;
 
 use self::handler::ChildCommand;
-use super::connection::{ScopeArguments, block_on};
+use super::connection::{ScopeArguments, block_on, is_login_refused};
 use super::output::{CommandResult, indent_json, request_failed, succeed_with};
 use crate::signals::HandledSignals;
 
@@ -130,7 +130,7 @@ async fn run_on_changes(
                     return Ok(ExitCode::SUCCESS);
                 }
             }
-            Err(error) if is_first => return Err(request_failed(QUERY_FAILED, &error)),
+            Err(error) if is_first || is_login_refused(&error) => return Err(request_failed(QUERY_FAILED, &error)),
             Err(error) => eprintln!("{:#}; retrying", request_failed(QUERY_FAILED, &error)),
         }
         is_first = false;

@@ -9,5 +9,6 @@ mod nginx;
 mod patroni;
 pub(crate) mod prometheus;
 mod rolling_deployment;
+mod single_sign_on;
 mod snippet;
 mod system_resolvers;

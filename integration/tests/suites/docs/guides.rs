@@ -14,7 +14,7 @@ use tribune_integration::Program;
 
 use crate::fixtures::guides::{
     ALERTS, APPLICATIONS, DIRECTORIES, ENROLLMENT, EXTERNAL_PKI, EXTERNAL_SERVICES, HTTP_API, KEY_REPLICATION,
-    PRIMARY_LOSS, PRODUCTION, README, SERVER_LOSS, TOUR, TUTORIAL, UPGRADE,
+    PRIMARY_LOSS, PRODUCTION, README, SERVER_LOSS, SINGLE_SIGN_ON, TOUR, TUTORIAL, UPGRADE,
 };
 use crate::fixtures::page;
 use lab::Lab;
@@ -104,6 +104,12 @@ fn a_datacenter_keeps_its_configuration_in_a_partition() {
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn three_datacenters_are_exported_changed_and_applied() {
     follow_required("directories", &format!("{DC1} {DC2} server7=10.0.3.11"), DIRECTORIES);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn a_person_logs_in_and_is_removed_from_three_datacenters() {
+    follow_required("single-sign-on", &format!("{DC1} {DC2} server7=10.0.3.11 laptop=10.0.0.20"), SINGLE_SIGN_ON);
 }
 
 #[test]

@@ -88,6 +88,11 @@
     while (!answer.formToken) {
       const fields = await ask(answer.loginForm ?? NOT_RESPONDING);
       if (!fields) return null;
+      if (answer.loginForm) {
+        // A login in another tab has changed the CSRF token that the dialog holds.
+        const { formToken } = await check(address.split("?")[0]);
+        if (formToken) fields.set("form_token", formToken);
+      }
       answer = await check(address, answer.loginForm ? fields : undefined);
     }
     return answer.formToken;
@@ -134,7 +139,7 @@
   // Whether the last click was on a link within a form, such as Cancel, which discards the input on purpose.
   let isDiscarding = false;
   document.addEventListener("click", (event) => {
-    isDiscarding = /** @type {Element} */ (event.target).closest("form a") !== null;
+    isDiscarding = /** @type {Element} */ (event.target).closest("form a:not([target])") !== null;
   });
   document.addEventListener("input", () => {
     isDiscarding = false;

@@ -2,7 +2,7 @@
 //!
 //! Before `assets/forms.js` submits a form, it asks here whether the login for which the form was rendered still holds.
 //! It gets either the current CSRF token, or a login form to show in a dialog. The page is never left, so no submission
-//! has to be stored and repeated, which another site could abuse.
+//! has to be stored and repeated, which another site could abuse. Single sign-on therefore happens in another tab.
 
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
@@ -11,7 +11,7 @@ use maud::{Html, html};
 use serde::Serialize;
 use tracing::debug;
 
-use super::{Reader, replace_login, secret_field, set_cookie};
+use super::{Reader, is_from_https, replace_login, secret_field, set_cookie, single_sign_on};
 use crate::Site;
 use crate::api::ApiSession;
 use crate::federation::FederationState;
@@ -46,7 +46,7 @@ pub(super) fn link(site: &Site, api: &ApiSession) -> String {
 pub(crate) async fn check(request: PageRequest) -> Response {
     if request.query.has_flag("logged-in") && !is_still_logged_in(&request).await {
         debug!("asking the user to log in again before a form is submitted");
-        return respond(&Resumption::LoginForm(login_form(&request, None).into_string()));
+        return ask_for_login(&request, None).await;
     }
     respond(&Resumption::FormToken(request.form_token.value.clone()))
 }
@@ -62,12 +62,16 @@ async fn is_still_logged_in(request: &PageRequest) -> bool {
 }
 
 pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { mut request, fields, .. }: SubmittedForm) -> Response {
-    let cookie = match replace_login(&mut request, &headers, &fields).await {
-        Ok(cookie) => cookie,
-        Err(failure) => {
-            return respond(&Resumption::LoginForm(login_form(&request, Some(&failure.text)).into_string()));
+    let mut cookie = None;
+    if fields.get_non_empty("token").is_some() {
+        match replace_login(&mut request, &headers, &fields).await {
+            Ok(value) => cookie = Some(value),
+            Err(failure) => return ask_for_login(&request, Some(&failure.text)).await,
         }
-    };
+    } else if request.api.login.is_none() || matches!(Reader::find(&request.api).await, Reader::Anonymous) {
+        // Without a token, the user says that they have logged in from another tab.
+        return ask_for_login(&request, Some("You have not logged in yet.")).await;
+    }
     // The dialog has named the recipient. Only members count, which also limits the number of names in a session.
     if let Some(recipient) = request.query.get("recipient")
         && FederationState::load(&request).await.datacenter(recipient).is_some()
@@ -77,11 +81,18 @@ pub(crate) async fn log_in(headers: HeaderMap, SubmittedForm { mut request, fiel
     }
 
     let mut response = respond(&Resumption::FormToken(request.form_token.value.clone()));
-    set_cookie(&mut response, &request.site, &headers, &cookie, "");
+    if let Some(cookie) = cookie {
+        set_cookie(&mut response, &request.site, is_from_https(&headers), &cookie, "");
+    }
     response
 }
 
-fn login_form(request: &PageRequest, error: Option<&str>) -> Html {
+async fn ask_for_login(request: &PageRequest, error: Option<&str>) -> Response {
+    let has_provider = !single_sign_on::list_methods(request).await.methods.is_empty();
+    respond(&Resumption::LoginForm(login_form(request, has_provider, error).into_string()))
+}
+
+fn login_form(request: &PageRequest, has_provider: bool, error: Option<&str>) -> Html {
     html! {
         form method="dialog" {
             h2 { "Log in again" }
@@ -90,7 +101,13 @@ fn login_form(request: &PageRequest, error: Option<&str>) -> Html {
                 p { "As before, your token is sent to " (recipient) ", whose servers can use it in every datacenter." }
             }
             input type="hidden" name=(super::FORM_FIELD) value=(request.form_token.value);
-            (secret_field(error))
+            @if has_provider {
+                div.buttons {
+                    a.button href={ (request.site.config.content_path) "login" } target="_blank" { "Log in from a new tab" }
+                    button formnovalidate { "I have logged in" }
+                }
+            }
+            (secret_field(error, true))
             div.buttons { button.primary { "Log in" } button value="cancel" formnovalidate { "Cancel" } }
         }
     }

@@ -106,14 +106,14 @@ acl binding-rule update -id {rule} -description y
 acl binding-rule update
 ~ acl binding-rule delete -id zz
 acl binding-rule delete -id {rule}
-login
-login -method m
+~ login
+~ login -method m
 login -method m -token-sink-file {sink}
 login -method m -token-sink-file {sink} -bearer-token-file {empty}
 login -method nobody -token-sink-file {sink} -bearer-token-file {jwt}
 login -method m -token-sink-file {sink} -bearer-token-file {jwt} -meta a=b
 acl token read -self -token-file {sink}
-logout
+~ logout
 logout -token-file {sink}
 logout -token-file {sink}
 acl set-agent-token

@@ -42,6 +42,7 @@ if [ -n "${TRIBUNE_TEST_CONSUL:-}" ]; then
     mkdir "$lab/image/etc/consul.d"
 fi
 if [ -n "${TRIBUNE_TEST_NFT:-}" ]; then ln -s "$TRIBUNE_TEST_NFT" "$lab/nft-new"; fi
+if [ -n "${TRIBUNE_TEST_OIDC_PROVIDER:-}" ]; then ln -s "$TRIBUNE_TEST_OIDC_PROVIDER" "$lab/oidc-provider"; fi
 
 # The only programs that assertions can find.
 mkdir "$lab/read-only"
