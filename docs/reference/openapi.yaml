@@ -230,6 +230,30 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {description: The node does not exist.}
 
+  /v1/tribune/stranded:
+    get:
+      tags: [Operations]
+      operationId: listStrandedInstances
+      summary: List the instances whose token was deleted or has expired
+      description: Their hosts can report no recovery. Filtered by `service:read` and `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: One entry per instance.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Service, Node, ServiceID]
+                  properties:
+                    Service: {type: string}
+                    Node: {type: string}
+                    ServiceID: {type: string}
+        "403": {$ref: "#/components/responses/Forbidden"}
+
   /v1/tribune/leases:
     get:
       tags: [Operations]
@@ -556,8 +580,8 @@ paths:
         - name: author
           in: query
           description: |
-            Return only changes made with the token that has this accessor ID, or with `any`, all changes that have an
-            author. Requires `acl:read`.
+            Return only changes made with the token that has this accessor ID, those of a person (`NAME`, `METHOD:NAME`
+            or `METHOD:SUBJECT`), or with `any`, all changes that have an author. Requires `acl:read`.
           schema: {type: string}
         - $ref: "#/components/parameters/Service"
         - {name: key, in: query, description: Return only changes of this key., schema: {type: string}}
@@ -911,6 +935,107 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/sign-in/methods:
+    get:
+      tags: [ACL]
+      operationId: listSignInMethods
+      summary: List the auth methods with which a person can sign in
+      description: Includes the global methods of the primary datacenter. Needs no token.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The methods, by name.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Methods]
+                properties:
+                  Methods:
+                    type: array
+                    items:
+                      type: object
+                      required: [Name, DisplayName, RedirectURIs]
+                      properties:
+                        Name: {type: string}
+                        DisplayName: {type: string}
+                        RedirectURIs: {type: array, items: {type: string}}
+                  PrimaryError: {type: string, description: "Why the primary's methods are unknown, if they are."}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/sign-in/device:
+    post:
+      tags: [ACL]
+      operationId: startDeviceSignIn
+      summary: Start a sign-in that the person approves on another device
+      description: Needs no token. Responds with 409 if the provider offers no device flow.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [AuthMethod]
+              properties:
+                AuthMethod: {type: string}
+                ClientNonce: {type: string, description: A random secret that each poll must repeat.}
+                Meta: {type: object, additionalProperties: {type: string}}
+            example: {AuthMethod: company, ClientNonce: 6f1c0b9e4d7a}
+      responses:
+        "200":
+          description: What to show to the person, and how to poll.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [State, UserCode, VerificationURI, ExpiresInSeconds, IntervalSeconds]
+                properties:
+                  State: {type: string}
+                  UserCode: {type: string}
+                  VerificationURI: {type: string}
+                  VerificationURIComplete: {type: string}
+                  ExpiresInSeconds: {type: integer}
+                  IntervalSeconds: {type: integer}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/sign-in/device/poll:
+    post:
+      tags: [ACL]
+      operationId: pollDeviceSignIn
+      summary: Get the token of a sign-in on another device
+      description: Needs no token. Responds with 403 if the person has refused, or the state is used or has expired.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [AuthMethod, State]
+              properties:
+                AuthMethod: {type: string}
+                State: {type: string}
+                ClientNonce: {type: string}
+            example: {AuthMethod: company, State: STATE, ClientNonce: 6f1c0b9e4d7a}
+      responses:
+        "200":
+          description: The token, or none while the provider waits for the person.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  Token: {type: object, additionalProperties: true, description: As from `/v1/acl/login`.}
+                  SlowDown: {type: boolean, description: Add five seconds to the interval.}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/acl/explain:
     post:
       tags: [ACL]
@@ -942,6 +1067,37 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/acl/holders:
+    post:
+      tags: [ACL]
+      operationId: listPermissionHolders
+      summary: List everything that has a permission
+      description: Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - {name: limit, in: query, description: Return at most this many tokens., schema: {type: integer}}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [Resource, Access]
+              properties:
+                Resource: {$ref: "#/components/schemas/Resource"}
+                Segment: {type: string, description: "The name of the service, key, node or other resource."}
+                Access: {$ref: "#/components/schemas/Access"}
+            example: {Resource: service, Segment: db, Access: write}
+      responses:
+        "200":
+          description: The holders in this datacenter.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/PermissionHolders"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/acl/refusals:
     get:
       tags: [ACL]
@@ -958,6 +1114,44 @@ paths:
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Refusals"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/usage:
+    get:
+      tags: [ACL]
+      operationId: listTokenUsage
+      summary: Show the origin and the last use of each token
+      description: Asks all servers and trusted datacenters, without sending them the token. Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - name: accessor
+          in: query
+          description: Shows only this token, and what depends on it. Requires `acl:write`.
+          schema: {type: string, format: uuid}
+      responses:
+        "200":
+          description: The valid tokens.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TokenUsage"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/credentials:
+    get:
+      tags: [ACL]
+      operationId: listCredentials
+      summary: List everything that gives access to a datacenter, without secrets
+      description: Uses and dependents are those of this datacenter. Needs a leader. Requires `acl:write`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The credentials by kind.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Credentials"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -1542,9 +1736,16 @@ components:
         ValueBytes: {type: integer, description: The length of the new value.}
         Previous: {type: string, format: byte, description: The old value. Absent if it is too long to keep.}
         PreviousBytes: {type: integer, description: The length of the old value.}
+        Fields:
+          type: array
+          description: What changed in a node, an instance or the definition of a check. Equal values are hidden ones.
+          items:
+            type: object
+            required: [Field, From, To]
+            properties: {Field: {type: string}, From: {type: string}, To: {type: string}}
         Withheld:
           type: string
-          enum: [permission, purged]
+          enum: [permission, unreadable, purged]
           description: >-
             Why the values of a key and their lengths are absent. Without `key:write`, only the key's current value is
             shown.
@@ -1569,6 +1770,8 @@ components:
             Address: {type: string, description: The address from which a server received the request.}
             Agent: {type: string, description: The server to which the client sent the request.}
             Datacenter: {type: string, description: The datacenter in which the request entered.}
+            Person: {$ref: "#/components/schemas/SignedInPerson"}
+            Descendant: {type: boolean, description: Whether the token only descends from that person's login.}
             ReportedAddress: {type: string, description: The client's address according to the forwarding node.}
             ReportedAgent: {type: string, description: The receiving agent according to the forwarding node.}
 
@@ -1585,6 +1788,49 @@ components:
         Status: {$ref: "#/components/schemas/Status"}
         Since: {type: string, format: date-time, description: When the check entered this status.}
         Before: {type: string, format: date-time, description: An upper bound if the exact time is unknown.}
+
+    SignedInPerson:
+      type: object
+      description: The person who signed in with a token, or from whose login it descends.
+      required: [AuthMethod, Subject, Name]
+      properties: {AuthMethod: {type: string}, Subject: {type: string}, Name: {type: string}}
+
+    PermissionHolders:
+      type: object
+      properties:
+        Datacenter: {type: string}
+        DefaultPolicy: {type: string, enum: [allow, deny]}
+        AllowedByDefault: {type: boolean, description: Whether every token without a rule for it has the permission.}
+        Anonymous: {type: boolean, description: Whether a request without a token has it.}
+        TokenCount: {type: integer, description: Includes the tokens beyond `limit`.}
+        Tokens: {type: array, items: {$ref: "#/components/schemas/PermissionHolder"}}
+        Roles: {type: array, items: {$ref: "#/components/schemas/PermissionHolder"}}
+        Policies: {type: array, items: {$ref: "#/components/schemas/PermissionHolder"}}
+        BindingRules:
+          type: array
+          items:
+            type: object
+            properties:
+              ID: {type: string}
+              AuthMethod: {type: string}
+              Selector: {type: string}
+              BindType: {type: string}
+              BindName: {type: string}
+              GrantingName: {type: string, description: The name that it must bind. `*` stands for any text.}
+        UnseenDatacenters:
+          type: array
+          description: The datacenters whose local tokens and binding rules are not included.
+          items: {type: string}
+
+    PermissionHolder:
+      type: object
+      required: [ID, Name, Rule, GrantedBy]
+      properties:
+        ID: {type: string, description: "For a token, its accessor ID."}
+        Name: {type: string, description: "For a token, its description."}
+        Person: {$ref: "#/components/schemas/SignedInPerson"}
+        Rule: {type: string, description: The deciding rule. Empty if the default policy decided.}
+        GrantedBy: {$ref: "#/components/schemas/Explanation/properties/GrantedBy"}
 
     Explanation:
       type: object
@@ -1742,7 +1988,84 @@ components:
         LastUser: {type: string, description: The node or datacenter that redeemed it last.}
         CreateTime: {type: string, format: date-time}
         ExpirationTime: {type: string, format: date-time}
+        Origin: {$ref: "#/components/schemas/CredentialOrigin"}
         Code: {type: string, description: The secret line for `tribune join`.}
+
+    CredentialOrigin:
+      type: object
+      description: Who made a credential. It is omitted if that is unknown.
+      properties:
+        Person:
+          type: object
+          description: The person who signed in, or from whose login it descends.
+          required: [AuthMethod, Subject, Name]
+          properties:
+            AuthMethod: {type: string}
+            Subject: {type: string}
+            Name: {type: string}
+        Maker: {type: string, description: "What made it, such as the description of a token."}
+        Ancestors: {type: array, items: {type: string}, description: "Accessor IDs, the nearest first."}
+        Partial: {type: boolean, description: Whether a part of the descent is missing.}
+
+    LastUse:
+      type: object
+      description: Empty if the token was never used.
+      properties:
+        Time: {type: string, format: date-time, description: The start of the hour of the last known use.}
+        CountedSince: {type: string, format: date-time, description: "The start of the record, if the token is older."}
+        Incomplete: {type: boolean, description: Whether a server or datacenter has not responded.}
+
+    TokenDependent:
+      type: object
+      required: [Datacenter, Kind, Name, AccessorID]
+      properties:
+        Datacenter: {type: string}
+        Kind: {type: string, enum: [instance, agent, query, replication]}
+        Name: {type: string}
+        Node: {type: string}
+        AccessorID: {type: string}
+
+    TokenUsage:
+      type: object
+      required: [Tokens, Dependents, Unreported, Gaps]
+      properties:
+        Tokens:
+          type: object
+          description: By accessor ID.
+          additionalProperties:
+            type: object
+            required: [LastUse]
+            properties:
+              Origin: {$ref: "#/components/schemas/CredentialOrigin"}
+              LastUse: {$ref: "#/components/schemas/LastUse"}
+        Dependents: {type: array, items: {$ref: "#/components/schemas/TokenDependent"}}
+        Unreported: {type: array, items: {type: string}, description: The agents that have not reported their tokens.}
+        Gaps: {type: array, items: {type: string}, description: Why uses and dependents may be missing.}
+
+    Credential:
+      type: object
+      required: [ID, Description, Global, Management]
+      properties:
+        ID: {type: string, description: "An accessor ID, ID or name."}
+        Description: {type: string}
+        Global: {type: boolean}
+        Management: {type: boolean, description: "Whether it is a token with `acl:write`."}
+        AuthMethod: {type: string}
+        Origin: {$ref: "#/components/schemas/CredentialOrigin"}
+        LastUse: {$ref: "#/components/schemas/LastUse"}
+
+    Credentials:
+      type: object
+      required: [Tokens, Invitations, Hosts, Datacenters, AuthMethods, Dependents, Unreported, Gaps]
+      properties:
+        Tokens: {type: array, items: {$ref: "#/components/schemas/Credential"}}
+        Invitations: {type: array, items: {$ref: "#/components/schemas/Credential"}, description: The open ones.}
+        Hosts: {type: array, items: {$ref: "#/components/schemas/Credential"}}
+        Datacenters: {type: array, items: {$ref: "#/components/schemas/Credential"}}
+        AuthMethods: {type: array, items: {$ref: "#/components/schemas/Credential"}}
+        Dependents: {type: array, items: {$ref: "#/components/schemas/TokenDependent"}}
+        Unreported: {type: array, items: {type: string}}
+        Gaps: {type: array, items: {type: string}}
 
     EnrolledHost:
       type: object

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use tribune_api::history::{
     AuthorBody, ChangeAction, FieldChangeBody, HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody,
-    PastChangeKind, SignedInPersonBody, StatusSinceBody, WithheldReason,
+    PastChangeKind, StatusSinceBody, WithheldReason,
 };
 use tribune_core::KeySelection;
 

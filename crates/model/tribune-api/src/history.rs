@@ -10,11 +10,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
-use tribune_core::acl::Person;
 use tribune_core::{
     Change, ChangeAuthor, ChangeKind, ChangedValue, Check, FieldChange, HealthStatus, Index, KeySelection, Timestamp,
 };
 
+use crate::acl::PersonBody;
 use crate::error::ApiError;
 use crate::query_parameters::QueryParameters;
 use crate::timestamp::format_rfc3339_millis;
@@ -171,18 +171,6 @@ pub struct FieldChangeBody {
     pub to: String,
 }
 
-/// A person who has signed in with an identity provider.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SignedInPersonBody {
-    /// The auth method.
-    pub auth_method: String,
-    /// The provider's ID for them.
-    pub subject: String,
-    /// Their name, such as an email address.
-    pub name: String,
-}
-
 impl From<&FieldChange> for FieldChangeBody {
     fn from(FieldChange { field, from, to }: &FieldChange) -> Self {
         Self { field: field.to_string(), from: from.to_string(), to: to.to_string() }
@@ -200,12 +188,6 @@ impl fmt::Display for FieldChangeBody {
     }
 }
 
-impl From<&Person> for SignedInPersonBody {
-    fn from(Person { method, subject, name }: &Person) -> Self {
-        Self { auth_method: method.to_string(), subject: subject.to_string(), name: name.to_string() }
-    }
-}
-
 /// The client that requested a change. Unknown fields are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -217,7 +199,7 @@ pub struct AuthorBody {
     pub description: String,
     /// The person who signed in with the token, or from whose login it descends.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub person: Option<SignedInPersonBody>,
+    pub person: Option<PersonBody>,
     /// Whether the token only descends from that person's login, so that somebody else may hold it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub descendant: bool,

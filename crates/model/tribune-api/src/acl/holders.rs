@@ -4,8 +4,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclId, BindingRule, DefaultPolicy};
 use tribune_core::state::{PermissionHolder, PermissionHolders};
 
-use super::AclRuleSource;
-use crate::history::SignedInPersonBody;
+use super::{AclRuleSource, PersonBody};
 
 /// The holders of a permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +43,7 @@ pub struct HolderBody {
     pub name: String,
     /// The person who signed in with the token, or from whose login it descends.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub person: Option<SignedInPersonBody>,
+    pub person: Option<PersonBody>,
     /// The deciding rule. Empty if the default policy applies.
     pub rule: String,
     /// The grants that give it this rule.

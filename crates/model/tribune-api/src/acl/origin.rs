@@ -38,16 +38,17 @@ pub struct PersonBody {
     pub name: String,
 }
 
+impl From<&Person> for PersonBody {
+    fn from(Person { method, subject, name }: &Person) -> Self {
+        Self { auth_method: method.to_string(), subject: subject.to_string(), name: name.to_string() }
+    }
+}
+
 impl OriginBody {
     /// Returns `None` for an unknown origin.
     pub fn of(origin: &CredentialOrigin) -> Option<Self> {
-        let describe = |Person { method, subject, name }: &Person| PersonBody {
-            auth_method: method.to_string(),
-            subject: subject.to_string(),
-            name: name.to_string(),
-        };
         (!origin.is_unknown()).then(|| Self {
-            person: origin.person.as_ref().map(describe),
+            person: origin.person.as_ref().map(PersonBody::from),
             maker: origin.maker.to_string(),
             ancestors: origin.ancestors.iter().map(ToString::to_string).collect(),
             partial: origin.is_partial,
