@@ -91,7 +91,9 @@ impl OffboardingReport {
         let mut parts = Vec::new();
         if self.found.is_empty() {
             let sites = join_names(&self.datacenters);
-            parts.push(format!("No token or open invitation of {} exists in {sites}.\n", self.name()));
+            let other =
+                if self.staying.iter().any(|found| found.kind == CredentialKind::Token) { "other " } else { "" };
+            parts.push(format!("No {other}token or open invitation of {} exists in {sites}.\n", self.name()));
         } else {
             parts.push(format!("Access of {}:\n", self.describe_leaver()));
             parts.push(format_credentials(&self.found));
@@ -133,6 +135,7 @@ impl OffboardingReport {
         }
         if matches!(self.leaver, Leaver::Unknown(_)) {
             text += "If you expected some, check the spelling with tribune acl token list.\n";
+            text += "Credentials keep the name of their login, so try earlier names too, or METHOD:SUBJECT.\n";
         }
         text
     }
@@ -149,7 +152,11 @@ impl OffboardingReport {
             let place = if self.complete { format!(" in {}", join_names(&self.datacenters)) } else { String::new() };
             text += &format!("Removed {}{place}.\n", count_credentials(self.removed.iter()));
         }
-        if matches!(self.leaver, Leaver::Person(_)) {
+        if let Leaver::Person(person) = &self.leaver {
+            // What is left may carry an earlier name, and the given one may now match only another person.
+            if !self.complete && !self.removed.is_empty() {
+                text += &format!("To finish, specify {:?}: the name may no longer find this person.\n", person.key());
+            }
             text += &format!("Disable {} at the identity provider too, or they can sign in again.\n", self.name());
         } else if self.found.iter().any(|found| !found.body.auth_method.is_empty()) {
             text += "Whoever has logged in for this token can log in again, and may have other tokens.\n";

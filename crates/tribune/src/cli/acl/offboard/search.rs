@@ -283,6 +283,7 @@ mod tests {
     use tribune_client::acl::OriginBody;
 
     use super::*;
+    use crate::cli::acl::offboard::report::OffboardingReport;
 
     fn id(number: u8) -> String {
         AclId::from_bytes([number; 16]).to_string()
@@ -334,6 +335,12 @@ mod tests {
         let findings = AccessSearch::new(&id(1)[..8], &[id(5)], &survey).unwrap().find(&survey);
         assert_eq!(ids(&findings.removable), [4, 9].map(id));
         assert!(AccessSearch::new("old", &[id(6)], &survey).is_err());
+
+        let mut search = AccessSearch::new("user1@example.com", &[], &survey).unwrap();
+        let findings = search.find(&survey);
+        let mut unfinished = OffboardingReport::new(search.leaver, &survey, &findings);
+        unfinished.removed.push(findings.removable[0].clone());
+        assert!(unfinished.format_outcome().contains("To finish, specify \"company:7\""));
     }
 
     #[test]
@@ -355,5 +362,10 @@ mod tests {
         assert!(identify("user3").unwrap_err().contains(&id(5)));
         assert_eq!(identify("user4"), Ok(Leaver::Unknown("user4".to_owned())));
         assert!(identify("anonymous").is_err());
+
+        let mut search = AccessSearch::new("company:7", &[id(1)], &survey).unwrap();
+        let findings = search.find(&survey);
+        let report = crate::cli::acl::offboard::report::OffboardingReport::new(search.leaver, &survey, &findings);
+        assert!(report.format_plan().starts_with("No other token"));
     }
 }
