@@ -175,6 +175,14 @@ fn summarize_definition(change: &PastChangeBody) -> String {
     if old.is_empty() || new.is_empty() || lost.is_empty() {
         return lost + &gained;
     }
+    // An arrow between unrelated fields would read as one value that has become another.
+    let is_replaced = |line: &str| {
+        let field = line.split(':').next();
+        new.lines().any(|other| other.split(':').next() == field)
+    };
+    if !gained.is_empty() && !old.lines().any(|line| !new.lines().any(|other| other == line) && is_replaced(line)) {
+        return format!("removed {lost}; added {gained}");
+    }
     format!("{lost} → {}", if gained.is_empty() { "(none)" } else { &gained })
 }
 
@@ -368,6 +376,12 @@ key k  removed  by \"' by user1@example.com (company) with 'ci\"
             render(changes),
             "web on n1  changed  weight 1 → 5, tags (none) → v2\nquery web  changed  b: 2 → b: 3\n"
         );
+
+        let [previous, value] = ["a: 1\n", "b: 2\n"].map(|text| STANDARD.encode(text));
+        let changes = json!([
+            {"Kind": "config", "What": "changed", "Object": "query", "ObjectName": "web", "Previous": previous, "Value": value},
+        ]);
+        assert_eq!(render(changes), "query web  changed  removed a: 1; added b: 2\n");
     }
 
     #[test]
