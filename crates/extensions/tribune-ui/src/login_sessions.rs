@@ -31,7 +31,7 @@ pub(crate) type LoginId = [u8; 16];
 
 /// Where a session has its token from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TokenSource {
+pub(crate) enum SessionTokenSource {
     /// The user has typed it, and may also use it elsewhere.
     Typed,
     /// It was issued for this session, so logging out deletes it.
@@ -45,7 +45,7 @@ pub struct LoginSessions(Arc<Mutex<BTreeMap<LoginId, StoredLogin>>>);
 struct StoredLogin {
     key: LessSafeKey,
     accessor: String,
-    source: TokenSource,
+    source: SessionTokenSource,
     /// The only network from which the session may be used, if the browser's address is known.
     network: Option<IpAddr>,
     expires: Instant,
@@ -57,7 +57,7 @@ struct StoredLogin {
 #[derive(Debug, Clone)]
 pub(crate) struct LoginSession {
     pub(crate) id: LoginId,
-    pub(crate) source: TokenSource,
+    pub(crate) source: SessionTokenSource,
     sessions: LoginSessions,
 }
 
@@ -67,7 +67,7 @@ impl LoginSessions {
         &self,
         secret: &str,
         accessor: &str,
-        source: TokenSource,
+        source: SessionTokenSource,
         browser: Option<IpAddr>,
         ttl: Duration,
     ) -> Option<String> {
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn cookie_is_rejected_if_modified_or_from_another_address() {
         let sessions = LoginSessions::default();
-        let cookie = sessions.start("secret", "a", TokenSource::Typed, Some(BROWSER), HOUR).unwrap();
+        let cookie = sessions.start("secret", "a", SessionTokenSource::Typed, Some(BROWSER), HOUR).unwrap();
         assert_eq!(sessions.open(&cookie, BROWSER).unwrap().1, "secret");
         assert!(sessions.open(&cookie, [10, 0, 0, 2].into()).is_none());
         let bytes = URL_SAFE_NO_PAD.decode(&cookie).unwrap();
@@ -188,9 +188,9 @@ mod tests {
     #[test]
     fn repeated_logins_do_not_end_the_sessions_of_other_tokens() {
         let sessions = LoginSessions::default();
-        let other = sessions.start("other", "a", TokenSource::Typed, None, HOUR).unwrap();
+        let other = sessions.start("other", "a", SessionTokenSource::Typed, None, HOUR).unwrap();
         for _ in 0..2 * SESSIONS_PER_TOKEN_MAX {
-            sessions.start("greedy", "b", TokenSource::Typed, None, HOUR).unwrap();
+            sessions.start("greedy", "b", SessionTokenSource::Typed, None, HOUR).unwrap();
         }
         assert_eq!(sessions.0.lock().len(), 1 + SESSIONS_PER_TOKEN_MAX);
         assert!(sessions.open(&other, BROWSER).is_some());

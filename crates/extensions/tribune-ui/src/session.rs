@@ -21,7 +21,7 @@ use tribune_api::headers::FORWARDED_FOR;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::layout::{Content, Tab};
-use crate::login_sessions::{LoginSession, TokenSource};
+use crate::login_sessions::{LoginSession, SessionTokenSource};
 use crate::page_request::{PageRequest, see_other};
 use crate::submitted_form::{RejectedForm, SubmittedForm};
 use crate::{Config, Site};
@@ -250,7 +250,7 @@ async fn start_session(request: &PageRequest, headers: &HeaderMap, secret: &str)
     };
     let api = ApiSession { token: Some(token), login: None, ..request.api.clone() };
     let own = api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await?.value;
-    open_session(request, headers, secret, &own.accessor_id, TokenSource::Typed)
+    open_session(request, headers, secret, &own.accessor_id, SessionTokenSource::Typed)
 }
 
 /// Starts a session with a valid token, and returns the value of its cookie.
@@ -259,7 +259,7 @@ fn open_session(
     headers: &HeaderMap,
     secret: &str,
     accessor: &str,
-    source: TokenSource,
+    source: SessionTokenSource,
 ) -> Result<String, ApiFailure> {
     // The next request may come through another instance of the proxy.
     let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
@@ -301,7 +301,7 @@ async fn end_login(request: &mut PageRequest) -> Result<(), ApiFailure> {
     login.end();
     let api = request.own_api();
     request.api.token = None;
-    if login.source == TokenSource::Typed {
+    if login.source == SessionTokenSource::Typed {
         return Ok(());
     }
     match api.call(Method::POST, ApiTarget::new("/v1/acl/logout"), Bytes::new()).await {
@@ -340,8 +340,9 @@ mod tests {
         let secret = FormSecret::default();
         let sessions = crate::LoginSessions::default();
         let log_in = || {
-            let cookie =
-                sessions.start("secret", "a", TokenSource::Typed, None, std::time::Duration::from_secs(3600)).unwrap();
+            let cookie = sessions
+                .start("secret", "a", SessionTokenSource::Typed, None, std::time::Duration::from_secs(3600))
+                .unwrap();
             sessions.open(&cookie, [10, 0, 0, 1].into()).map(|(login, _)| login)
         };
         let readers = [log_in(), log_in(), None];

@@ -155,7 +155,7 @@ fn a_login_is_used_only_at_its_address_and_without_another_token() {
 
 #[test]
 #[ignore = "starts many commands; run .ci/run"]
-fn an_ended_login_is_reported_and_logout_says_what_it_did() {
+fn commands_report_a_revoked_login_and_logout_reports_a_remaining_token() {
     let mut user = Workstation::start();
     user.log_in(&user.https_flags());
     user.server.run(&format!("acl token delete -accessor-id={}", user.remembered("accessor"))).unwrap();

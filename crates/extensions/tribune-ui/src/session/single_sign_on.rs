@@ -28,7 +28,7 @@ use super::{LoginRefusal, append_cookie, cookie_values, login_page, open_session
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::assets::asset_path;
-use crate::login_sessions::{LoginId, TokenSource};
+use crate::login_sessions::{LoginId, SessionTokenSource};
 use crate::page_request::{PageRequest, secure};
 use crate::submitted_form::SubmittedForm;
 
@@ -211,7 +211,7 @@ async fn redeem_code(
     let target = ApiTarget::new("/v1/acl/oidc/callback");
     let token: TokenEntry = open_api(request).send_json(Method::POST, target, &body).await?;
     let secret = token.secret_id.as_deref().unwrap_or_default();
-    open_session(request, headers, secret, &token.accessor_id, TokenSource::SingleSignOn)
+    open_session(request, headers, secret, &token.accessor_id, SessionTokenSource::SingleSignOn)
 }
 
 async fn refuse(request: &PageRequest, from: Option<&str>, reason: &str) -> Response {

@@ -196,8 +196,9 @@ impl ProviderLogin<'_> {
 /// Returns whether a browser that this process opens would be in front of the person.
 fn has_browser(is_set: impl Fn(&str) -> bool) -> bool {
     let is_remote = is_set("SSH_CONNECTION") || is_set("SSH_TTY");
-    let displays = ["BROWSER", "DISPLAY", "WAYLAND_DISPLAY", "WSL_DISTRO_NAME"];
-    !is_remote && (cfg!(target_os = "macos") || displays.into_iter().any(is_set))
+    // The last one is what a terminal application on macOS passes on.
+    let displays = ["BROWSER", "DISPLAY", "WAYLAND_DISPLAY", "WSL_DISTRO_NAME", "__CFBundleIdentifier"];
+    !is_remote && displays.into_iter().any(is_set)
 }
 
 /// Uses a thread, because opening a text browser blocks until the person quits it.
@@ -232,6 +233,6 @@ mod tests {
         let with = |variables: &[&str]| has_browser(|name| variables.contains(&name));
         assert!(with(&["DISPLAY"]) && with(&["WAYLAND_DISPLAY"]) && with(&["BROWSER"]));
         assert!(!with(&["DISPLAY", "SSH_CONNECTION"]));
-        assert_eq!(with(&[]), cfg!(target_os = "macos"));
+        assert!(!with(&[]));
     }
 }

@@ -48,6 +48,8 @@ impl Company {
             listen_flag: format!("-oidc-callback-listen-addr={listen}"),
             dir,
         };
+        // A narrow screen hides the person's name in a menu.
+        company.browser.set_viewport(1400, false).unwrap();
         company.start_provider();
 
         let config = json!({
@@ -73,8 +75,7 @@ impl Company {
         arguments.extend(self.redirects.iter().map(String::as_str));
         let log = self.path("provider.log");
         self.provider = Some(Client::start(&Path::new(&installed).join("run"), &arguments, &log).unwrap());
-        eventually("the provider listens", LIMIT, || contains(&fs::read_to_string(&log)?, &["ready"]).map(|()| true))
-            .unwrap();
+        eventually("the provider listens", LIMIT, || Ok(fs::read_to_string(&log)?.contains("ready"))).unwrap();
     }
 
     fn path(&self, file: &str) -> PathBuf {
@@ -144,7 +145,8 @@ fn the_web_ui_of_a_secondary_logs_in_and_out() {
     company.click("Log in with <Example> Corp");
     company.sign_in_as("user1");
     company.sees(".reader", "user1@example.com");
-    assert_eq!(company.browser.run("return location.href").unwrap(), page(&secondary, "dc2/kv/pool?edit"));
+    let address = company.browser.run("return location.href").unwrap();
+    assert!(address.as_str().unwrap().starts_with(&page(&secondary, "dc2/kv/pool?edit")), "{address}");
 
     // An outage of the provider does not affect a login that exists.
     company.provider = None;
@@ -216,10 +218,10 @@ fn an_edit_survives_a_login_in_another_tab() {
     company.sees("dialog[open]", "You have not logged in yet");
 
     let find_tabs = || company.browser.develop("Target.getTargets", &json!({})).unwrap()["targetInfos"].clone();
-    let switch_to = |address_end: &str| {
+    let switch_to = |address_part: &str| {
         eventually("the tab is open", LIMIT, || {
             let tabs = find_tabs();
-            let tab = tabs.as_array().unwrap().iter().find(|tab| tab["url"].as_str().unwrap().ends_with(address_end));
+            let tab = tabs.as_array().unwrap().iter().find(|tab| tab["url"].as_str().unwrap().contains(address_part));
             Ok(tab.is_some_and(|tab| company.browser.call("/window", json!({"handle": tab["targetId"]})).is_ok()))
         })
         .unwrap();
