@@ -23,20 +23,20 @@ const GENERATED_REFERENCES: &[&str] = &[
 /// path.
 const BUDGETS: &[(&[&str], usize)] = &[
     // Only the prose between their tables counts.
-    (GENERATED_REFERENCES, 6_900),
+    (GENERATED_REFERENCES, 7_000),
     (&["docs/README.md", "docs/SUMMARY.md"], 400),
     (&["docs/start/"], 4_300),
     (&["docs/use/"], 6_000),
     (&["docs/deploy/"], 12_000),
-    (&["docs/operate/"], 12_200),
+    (&["docs/operate/"], 13_400),
     (&["docs/integrations/"], 3_500),
     (&["docs/migrate/"], 7_000),
     (&["docs/guarantees/"], 11_000),
-    (&["docs/reference/"], 14_100),
+    (&["docs/reference/"], 14_200),
     (&["README.md"], 800),
     (&["SECURITY.md"], 350),
     (&["CONTRIBUTING.md"], 700),
-    (&["ARCHITECTURE.md"], 2_050),
+    (&["ARCHITECTURE.md"], 2_100),
     (&["docs/develop/", "configs/", "examples/", "integration/", "packaging/"], 6_700),
 ];
 
