@@ -16,7 +16,7 @@ use crate::{crate_directories, crate_directory, repository};
 const LAYERS: [&str; 8] =
     ["model", "platform", "cluster", "routing", "interfaces", "extensions", "tribune-agent", "tribune"];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 41] = [
+const AGENT_MODULES: [&str; 42] = [
     "fuzzer",
     "data_dir",
     "host_port",
