@@ -178,7 +178,7 @@ fn the_web_ui_of_a_secondary_logs_in_and_out() {
 
 #[test]
 #[ignore = "needs a client; run .ci/suite docs"]
-fn the_web_ui_says_why_a_login_has_failed() {
+fn the_web_ui_shows_the_reason_for_a_failed_login() {
     let company = Company::start("tribune", &[]);
     company.go_to_provider(&company.server);
     company.click("[ Cancel ]");
