@@ -414,7 +414,7 @@ mod tests {
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
                      /rpc/slice /v1/kv/a";
         let server = "/rpc/bootstrap-vote /rpc/agent-ca /rpc/nacos /rpc/second-opinion /rpc/prefetch \
-                      /rpc/slice-copy /rpc/copy-callers /rpc/read-callers /raft/vote";
+                      /rpc/slice-copy /rpc/copy-callers /rpc/read-callers /rpc/token-uses /raft/vote";
 
         let mut allowed: Vec<&str> = Vec::new();
         for (caller, added) in

@@ -51,7 +51,7 @@ fn an_export_is_recorded_with_its_author() {
     let entry = json!({"Kind": "exported-services", "Name": "default", "Services": services});
     cluster.send_until_ok(0, &Request::new("PUT", "/v1/config").body(entry.to_string())).unwrap();
 
-    let change = first_change(&cluster, "kind=config");
+    let change = first_change(&cluster, "kind=config&author=any");
     assert_eq!([&change["Object"], &change["What"]], ["exported-services", "added"]);
     assert_eq!(change["ValueBytes"], "billing: edge\n".len());
     assert_eq!(change["Author"]["Agent"], json!(cluster.name(0)));

@@ -180,7 +180,7 @@ async fn a_local_token_reads_with_its_rules_for_the_destination() {
 
 #[tokio::test(start_paused = true)]
 async fn a_global_secret_travels_only_with_the_requests_that_need_it() {
-    const DISCOVERY: [&str; 10] = [
+    const DISCOVERY: [&str; 11] = [
         "/v1/catalog/",
         "/v1/health/",
         "/v1/coordinate/node",
@@ -190,6 +190,7 @@ async fn a_global_secret_travels_only_with_the_requests_that_need_it() {
         "/v1/tribune/since",
         "/v1/tribune/leases",
         "/v1/tribune/traffic",
+        "/v1/tribune/stranded",
         "/v1/query/",
     ];
     for route in ROUTES.iter().filter(|route| route.follows_dc()) {
