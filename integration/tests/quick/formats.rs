@@ -212,6 +212,7 @@ fn record(release: &Path) -> Result<()> {
     contents::write(&agent, "log")?;
     shared_keys::write(&agent, &remote.operator(), "log")?;
     alerts::write(&agent, &mut webhook, "log")?;
+    alerts::wait_for_last_alert(&agent);
     purge_a_key(&server, "purged-in-log")?;
     succeeded(tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?)?;
 

@@ -28,6 +28,11 @@ pub(super) fn write(agent: &Agent, webhook: &mut Backend, name: &str) -> Result<
     Ok(())
 }
 
+/// Waits for the alert about the failing webhook itself, which could otherwise open after the records have been read.
+pub(super) fn wait_for_last_alert(agent: &Agent) {
+    wait_for_stage(agent, "server", "Firing");
+}
+
 fn wait_for_stage(agent: &Agent, service: &str, stage: &str) {
     wait(&format!("the alert for {service} is {stage}"), || {
         let alerts = records::read(agent)?["Alert"].take();
