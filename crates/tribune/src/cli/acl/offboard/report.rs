@@ -32,6 +32,7 @@ pub(super) struct OffboardingReport {
     unreported: Vec<String>,
     gaps: Vec<String>,
     unattributed: usize,
+    namesakes: BTreeSet<String>,
     pub(super) problems: Vec<String>,
 }
 
@@ -48,6 +49,7 @@ impl OffboardingReport {
             unreported: survey.sites.values().flat_map(|site| site.unreported.clone()).collect(),
             gaps: survey.sites.values().flat_map(|site| site.gaps.clone()).collect(),
             unattributed: findings.unattributed,
+            namesakes: findings.namesakes.clone(),
             problems: Vec::new(),
         };
         report.update(survey, findings);
@@ -129,6 +131,9 @@ impl OffboardingReport {
             let count = count(self.unattributed, "other credential");
             text += &format!("The origin of {count} is unknown. See tribune acl token list and tribune invite list.\n");
         }
+        for key in &self.namesakes {
+            text += &format!("{key:?} may be the same person, and still has access. If so, run this for that too.\n");
+        }
         if self.found.iter().any(|found| found.body.management) {
             text += "A token with acl:write could read the secrets of other tokens, and change any permission. To see its \
                      changes: tribune history -kind=acl\n";
@@ -156,6 +161,7 @@ impl OffboardingReport {
             // What is left may carry an earlier name, and the given one may now match only another person.
             if !self.complete && !self.removed.is_empty() {
                 text += &format!("To finish, specify {:?}: the name may no longer find this person.\n", person.key());
+                text += "In a datacenter that has its own auth method, try the name too.\n";
             }
             text += &format!("Disable {} at the identity provider too, or they can sign in again.\n", self.name());
         } else if self.found.iter().any(|found| !found.body.auth_method.is_empty()) {

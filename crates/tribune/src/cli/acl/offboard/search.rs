@@ -67,6 +67,8 @@ pub(super) struct AccessFindings {
     pub(super) dependents: Vec<TokenDependent>,
     /// The number of other tokens and invitations that may have come from the leaver.
     pub(super) unattributed: usize,
+    /// The `METHOD:SUBJECT` of each person with access who has the leaver's name or subject in another auth method.
+    pub(super) namesakes: BTreeSet<String>,
     /// The number of global management tokens that would remain.
     other_managers: usize,
 }
@@ -77,6 +79,20 @@ pub(super) struct AccessSearch {
     kept: BTreeSet<String>,
     /// The accessor IDs of the leaver's tokens and of their descendants.
     lineage: BTreeSet<String>,
+}
+
+impl Leaver {
+    /// Returns whether `other` may be the same human. A datacenter can have its own auth method for the same provider.
+    fn resembles(&self, other: &PersonBody) -> bool {
+        match self {
+            Self::Person(person) => {
+                !person.auth_method.eq_ignore_ascii_case(&other.auth_method)
+                    && (person.subject == other.subject || person.name.eq_ignore_ascii_case(&other.name))
+            }
+            Self::Unknown(who) => who.split_once(':').is_some_and(|(_, subject)| subject == other.subject),
+            Self::Token(_) => false,
+        }
+    }
 }
 
 impl CredentialSurvey {
@@ -198,6 +214,10 @@ impl AccessSearch {
                 findings.staying.push(found.clone());
             } else if found.is_personal() && found.is_unattributed(&existing) {
                 findings.unattributed += 1;
+            }
+            if found.is_personal() {
+                let namesake = found.person().filter(|person| self.leaver.resembles(person));
+                findings.namesakes.extend(namesake.map(PersonBody::key));
             }
             findings.other_managers += usize::from(found.is_global_manager() && found.is_at_owner());
         }
@@ -341,6 +361,23 @@ mod tests {
         let mut unfinished = OffboardingReport::new(search.leaver, &survey, &findings);
         unfinished.removed.push(findings.removable[0].clone());
         assert!(unfinished.format_outcome().contains("To finish, specify \"company:7\""));
+    }
+
+    #[test]
+    fn the_same_subject_in_another_auth_method_is_named_but_not_removed() {
+        let mut local = token(1, &[], Some(("7", "user1")));
+        local.origin.as_mut().unwrap().person.as_mut().unwrap().auth_method = "site".to_owned();
+        let other = token(2, &[], Some(("8", "user2")));
+        let global = token(3, &[], Some(("7", "renamed")));
+        for (tokens, removable) in [(vec![local.clone(), other], 0), (vec![local, global], 1)] {
+            let survey = survey_of(CredentialsBody { tokens, ..CredentialsBody::default() });
+            let mut search = AccessSearch::new("company:7", &[], &survey).unwrap();
+            let findings = search.find(&survey);
+            assert_eq!(findings.removable.len(), removable);
+            let plan = OffboardingReport::new(search.leaver, &survey, &findings).format_plan();
+            assert!(plan.contains("\"site:7\" may be the same person"), "{plan}");
+            assert_eq!(findings.namesakes.len(), 1);
+        }
     }
 
     #[test]
