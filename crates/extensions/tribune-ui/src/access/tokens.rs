@@ -101,7 +101,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
                 || it.origin.as_ref().is_some_and(|origin| origin.to_string().to_lowercase().contains(&search_term))
         });
         let body = html! {
-            form.filters { (filter_field(&request, "Filter by description, accessor or maker", &[])) }
+            form.filters { (filter_field(&request, "Description, accessor or maker", &[])) }
             section.panel { (table(&request, tokens)) (gaps) }
         };
         Ok(list_page(&request, "tokens", Some("Create token"), body).await)
@@ -113,15 +113,15 @@ fn table(request: &PageRequest, mut tokens: Vec<TokenEntry>) -> Html {
     tokens.sort_by_cached_key(|token| display_name(token).to_lowercase());
     let pages = Pages::of(request, tokens.len(), PAGE_LINES);
     html! {
-        table.list.stacked {
+        table.list.stacked.tokens {
             thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th { "Made by" } th { "Last used" } th.wide { "Scope" } th.wide { "Expires" } } }
             tbody { @for token in &tokens[pages.range()] {
                 tr data-key={ "token " (token.accessor_id) } {
                     td { a.row-link href=(request.link(&["access", "tokens", &token.accessor_id])) { (display_name(token)) } }
                     td.wide { code.muted title=(token.accessor_id) { (token.accessor_id.chars().take(8).collect::<String>()) } }
                     td.fill { (grants::list(&token.grants, request)) }
-                    td { (OriginBody::describe(token.origin.as_ref())) }
-                    td { (token.describe_last_use()) }
+                    td data-label="Made by" { (OriginBody::describe(token.origin.as_ref())) }
+                    td data-label="Last used" { (token.describe_last_use()) }
                     td.wide.one-piece { (scope(token)) }
                     td.wide.one-piece { (expiry(token, request.now)) }
                 }

@@ -173,6 +173,17 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
 }
 
 #[tokio::test]
+async fn the_origin_and_last_use_of_a_token_have_labels_for_narrow_screens() {
+    let site = Site::over(&[
+        ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
+        ("/v1/acl/replication", || json!({})),
+        ("/v1/acl/tokens", || json!([{"AccessorID": "t", "Description": "ci"}])),
+    ]);
+    let page = site.get("/ui/dc1/access").await.text;
+    assert!(page.contains("data-label=\"Made by\"") && page.contains("data-label=\"Last used\""), "{page}");
+}
+
+#[tokio::test]
 async fn a_replica_is_never_the_base_of_an_edit() {
     let site = Site::over(&[
         ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
