@@ -79,6 +79,18 @@ fn acl_lists_have_one_row_per_object() {
 }
 
 #[test]
+fn a_restore_warns_that_deleted_tokens_return() {
+    let node = start();
+    create_token(&node, "reader", r#"key_prefix "" { policy = "read" }"#);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("saved");
+    assert_eq!(node.run(&format!("snapshot save {}", file.display())).code, 0);
+    let restored = node.run(&format!("snapshot restore {}", file.display()));
+    assert_eq!(restored.out, "Restored snapshot\n", "{restored:?}");
+    assert!(restored.err.contains("Repeat any later tribune acl offboard"), "{restored:?}");
+}
+
+#[test]
 fn acl_why_distinguishes_denials_from_errors() {
     let node = start();
     let code = |words: &str| node.run(&format!("acl why {words}")).code;

@@ -52,6 +52,12 @@ pub(in crate::cli) fn run(arguments: &SnapshotRestoreArguments) -> CommandResult
     waiting.finish_and_clear();
     restored?;
 
+    if inspection.as_ref().is_ok_and(|inspection| inspection.kinds.contains_key("Acl")) {
+        eprintln!(
+            "Tokens that were deleted after this file was saved may work again. Repeat any later tribune acl offboard \
+             or acl token delete."
+        );
+    }
     let conversion = inspection.ok().and_then(|inspection| inspection.conversion);
     let table = conversion.map(|report| format_conversion(&report, "imported") + "\n").unwrap_or_default();
     succeed_with(table + "Restored snapshot\n")
