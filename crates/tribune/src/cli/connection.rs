@@ -21,7 +21,7 @@ use anyhow::Context;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tribune_agent::operator_socket::{DEFAULT_OPERATOR_SOCKET, probe_operator_socket};
-use tribune_api::acl::{ACL_NOT_FOUND, TokenEntry};
+use tribune_api::acl::ACL_NOT_FOUND;
 use tribune_api::clients::COMMAND_PROGRAM;
 use tribune_api::duration_text::DurationPrecision::OneUnit;
 use tribune_api::duration_text::format_duration;
@@ -213,27 +213,22 @@ impl ConnectionArguments {
     }
 
     /// Returns the configuration for a new login: without a token, and by default with the agent of the previous one.
-    /// The closure turns the token that it yields into what is remembered.
-    pub(super) fn prepare_login(
-        &self,
-    ) -> anyhow::Result<(Config, impl FnOnce(&TokenEntry, Option<&str>) -> RememberedLogin)> {
+    /// Also returns what is to be remembered of that connection, which still lacks its token.
+    pub(super) fn prepare_login(&self) -> anyhow::Result<(Config, RememberedLogin)> {
         // A new login is the remedy for a damaged one.
         let previous = self.find_login().ok().flatten();
         let config =
             Config { token: None, ..self.config_for(self.address_with(previous.as_ref())?, previous.as_ref())? };
-        let address = config.addresses[0].to_string();
-        let tls = self.tls_with(previous.as_ref()).with_absolute_paths()?;
-        let skip_verify = config.tls.skip_verify;
-        let remember = move |token: &TokenEntry, datacenter: Option<&str>| RememberedLogin {
-            address,
-            tls,
-            skip_verify,
-            datacenter: datacenter.map(str::to_owned),
-            name: token.user_name().to_owned(),
-            accessor: token.accessor_id.clone(),
-            secret: token.secret_id.clone().unwrap_or_default(),
+        let login = RememberedLogin {
+            address: config.addresses[0].to_string(),
+            tls: self.tls_with(previous.as_ref()).with_absolute_paths()?,
+            skip_verify: config.tls.skip_verify,
+            datacenter: None,
+            name: String::new(),
+            accessor: String::new(),
+            secret: String::new(),
         };
-        Ok((config, remember))
+        Ok((config, login))
     }
 
     /// Returns the operator socket, if neither a token nor an address was given and this process may use it.

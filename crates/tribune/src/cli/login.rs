@@ -112,9 +112,12 @@ fn remember_login(arguments: &LoginArguments) -> CommandResult {
     let file = LoginFile::require()?;
     // No token is created that cannot be saved.
     drop(file.prepare()?);
-    let (config, remember) = connection.prepare_login()?;
+    let (config, mut login) = connection.prepare_login()?;
     let token = log_in_at_provider(arguments, Client::new(config)?)?;
-    let login = remember(&token, arguments.scope.datacenter());
+    login.datacenter = arguments.scope.datacenter().map(str::to_owned);
+    login.name = token.user_name().to_owned();
+    login.accessor = token.accessor_id.clone();
+    login.secret = token.secret_id.clone().unwrap_or_default();
     let saved = file.prepare()?.commit(&serde_json::to_vec_pretty(&login)?);
     saved.with_context(|| format!("cannot write {}", file.0.display()))?;
 
