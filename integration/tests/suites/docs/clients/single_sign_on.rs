@@ -139,6 +139,9 @@ fn the_web_ui_of_a_secondary_logs_in_and_out() {
     let mut company = Company::start("tribune", &[&secondary]);
     let secondary = secondary.federated(&company.server.invite("-datacenter=dc2"));
     secondary.run("kv put pool 10").unwrap();
+    // Until the new datacenter has its link to the primary, its login page rightly has no button.
+    let has_joined = || Ok(secondary.agent().get("/v1/tribune/sign-in/methods")?.json()?["Methods"][0].is_object());
+    eventually("the secondary reaches the primary", LIMIT, has_joined).unwrap();
 
     company.browser.open(&page(&secondary, "dc2/kv/pool?edit")).unwrap();
     company.click("Log in");
