@@ -151,8 +151,7 @@ impl DataDir {
         Self::open_replacing(None, path, datacenter, configured_id, generated_id)
     }
 
-    /// Like [`Self::open`]. A new directory starts with the node ID, gossip keys and tokens in `consul`, the data
-    /// directory of a Consul agent.
+    /// Like [`Self::open`]. A new directory inherits its identity from `consul`, the data directory of a Consul agent.
     pub(crate) fn open_replacing(
         consul: Option<&Path>,
         path: &Path,
@@ -276,7 +275,7 @@ fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
 fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>) -> anyhow::Result<()> {
     let display_path = path.display();
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
-        consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
+        consul.map(|consul| consul::inherit_identity(consul, path)).transpose()?;
         return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), DEFAULT_MODE);
     };
     let found = marker.datacenter;

@@ -88,6 +88,8 @@ pub(crate) struct LeaderLoop {
     restored_node_timeout: Duration,
     /// How long an absent host keeps its name.
     reconnect_timeout: Duration,
+    /// Whether this server stands in front of a Consul agent.
+    is_migrating: bool,
     /// Whether ACLs are enabled, in which case changing a node's record requires its token.
     has_access_control: bool,
     /// The configuration entries to create at the start of each term, unless they exist.
@@ -128,6 +130,7 @@ impl LeaderLoop {
             autopilot,
             restored_node_timeout: settings.restored_node_timeout,
             reconnect_timeout: settings.cluster.reconnect_timeout,
+            is_migrating: settings.takeover.agent.is_some(),
             has_access_control: settings.acl.enabled,
             bootstrap_entries: settings.config_entries.clone(),
             inherited: Arc::default(),
@@ -141,6 +144,19 @@ impl LeaderLoop {
         let pool = self.pool.clone();
         let replica = self.replica.clone();
         async move { inherited.follow_gossip(&pool, &replica).await }
+    }
+
+    /// Returns the live members while Consul is in charge, during which no agent registers its node here.
+    fn idle_members(&self) -> Vec<FoldedName> {
+        let takeover = self.replica.takeover();
+        // The log has no record before the first check.
+        let is_idle = takeover.is_consul_in_charge() || (self.is_migrating && takeover.version == 0);
+        if !is_idle {
+            return Vec::new();
+        }
+        let members = self.pool.members();
+        let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+        alive.map(|member| FoldedName::new(&member.name)).collect()
     }
 
     async fn watch_members(&self, term: &LeaderTerm) {
@@ -252,7 +268,7 @@ impl LeaderDuty for LeaderLoop {
                 self.watch_members(term),
                 ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
                 self.autopilot.run(term),
-                Box::pin(reap_hosts(&self.replica, term, self.reconnect_timeout)),
+                Box::pin(reap_hosts(&self.replica, term, self.reconnect_timeout, || self.idle_members())),
                 config_entries::create_missing_entries(term, &self.bootstrap_entries),
                 self.certified_servers.certify_servers()
             );

@@ -1,5 +1,6 @@
 //! A node's sockets, their connection limits, and the front ends that receive client requests.
 
+mod access_rules;
 pub(crate) mod connection_limits;
 pub(crate) mod encrypted_dns;
 pub(crate) mod failed_lookups;

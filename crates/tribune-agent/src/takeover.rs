@@ -83,6 +83,9 @@ impl TakeoverParts {
             return Ok(takeover);
         };
         let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
+        if let Err(error) = parts.tokens.note_consul_token(&agent.data_dir) {
+            tracing::warn!(error = format!("{error:#}"), "failed to read the tokens of Consul's agent");
+        }
         let network = &settings.network;
         let host = Arc::new(AgentTakeoverHost {
             consul: agent.clone(),
@@ -327,23 +330,27 @@ impl TakeoverHost for AgentTakeoverHost {
 
     fn reading_secrets(&self) -> Vec<TokenSecret> {
         let tokens = self.tokens.load();
-        vec![tokens.for_use(AgentTokenPurpose::Agent), tokens.for_use(AgentTokenPurpose::Dns)]
+        let own = [AgentTokenPurpose::Agent, AgentTokenPurpose::Dns].map(|purpose| tokens.for_use(purpose));
+        // The recovery token reads the node's checks, if Consul's agent token is only in its configuration.
+        let secrets = own.iter().chain(tokens.get(AgentTokenPurpose::AgentRecovery));
+        secrets.filter_map(|secret| self.tokens.in_consul(secret)).collect()
     }
 
     fn agent_secret(&self) -> TokenSecret {
         let tokens = self.tokens.load();
-        tokens
-            .get(AgentTokenPurpose::AgentRecovery)
-            .cloned()
-            .unwrap_or_else(|| tokens.for_use(AgentTokenPurpose::Agent))
+        let recovery = tokens.get(AgentTokenPurpose::AgentRecovery).cloned();
+        let secret = recovery.or_else(|| self.tokens.in_consul(&tokens.for_use(AgentTokenPurpose::Agent)));
+        secret.unwrap_or_else(|| tokens.for_use(AgentTokenPurpose::Default))
     }
 
     fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret> {
-        match token {
-            SyncToken::Client(secret) => secret.clone(),
-            SyncToken::File => self.tokens.load().get(AgentTokenPurpose::ConfigFileServiceRegistration).cloned(),
-            SyncToken::Agent => self.tokens.load().get(AgentTokenPurpose::Agent).cloned(),
-        }
+        let tokens = self.tokens.load();
+        let secret = match token {
+            SyncToken::Client(secret) => secret.as_ref(),
+            SyncToken::File => tokens.get(AgentTokenPurpose::ConfigFileServiceRegistration),
+            SyncToken::Agent => tokens.get(AgentTokenPurpose::Agent),
+        };
+        self.tokens.in_consul(secret?)
     }
 }
 

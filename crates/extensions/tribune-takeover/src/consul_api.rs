@@ -218,7 +218,9 @@ impl ConsulApi {
 /// Sets the token header. A secret that is invalid in a header becomes one that Consul does not know.
 pub(crate) fn set_token(headers: &mut HeaderMap, token: &TokenSecret) {
     // Consul takes a blank header for none, and grants its agent's default token.
-    let token = if token.expose_secret().trim().is_empty() { TokenSecret::ANONYMOUS } else { token.clone() };
+    let is_blank = token.expose_secret().trim().is_empty();
+    // The secret of a host or its operator means nothing to Consul, which would log or store it.
+    let token = if is_blank || token.is_of_host() { TokenSecret::ANONYMOUS } else { token.clone() };
     headers.insert(headers::TOKEN, token_header_value(token.expose_secret()));
 }
 
@@ -244,6 +246,16 @@ mod tests {
             let mut sent = HeaderMap::new();
             set_token(&mut sent, &TokenSecret::new(secret));
             assert_eq!(sent[headers::TOKEN], expected);
+        }
+    }
+
+    #[test]
+    fn the_secret_of_a_host_is_never_sent() {
+        let host = TokenSecret::for_host([7; 16]);
+        for secret in [host.to_operator(), host] {
+            let mut sent = HeaderMap::new();
+            set_token(&mut sent, &secret);
+            assert_eq!(sent[headers::TOKEN], "anonymous");
         }
     }
 

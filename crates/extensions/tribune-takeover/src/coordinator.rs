@@ -9,6 +9,7 @@ mod coverage;
 mod dependents;
 mod findings;
 mod global_acls;
+mod operator_jobs;
 mod refresh;
 mod refresh_token;
 mod remote_writes;
@@ -59,6 +60,9 @@ const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a job has failed, or is unknown.
 const LEADER_CHANGED: &str = "the leader has changed";
+
+const NEEDS_CONSUL_TOKEN: &str = "Permission denied: a management token of Consul is required, even for root, because \
+    Consul has ACLs. Set CONSUL_HTTP_TOKEN or -token-file";
 
 /// What a coordinator needs to run jobs.
 pub struct CoordinatorConfig {
@@ -122,6 +126,8 @@ struct JobRequest {
     action: TakeoverAction,
     accepted: Vec<TakeoverRisk>,
     token: TokenSecret,
+    /// The secret of a server's operator, if that has requested the job. `token` is then the anonymous one.
+    operator: Option<TokenSecret>,
 }
 
 /// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader.
@@ -195,7 +201,7 @@ impl TakeoverCoordinator {
             if let Some(refresher) = &mut refresher {
                 refresher.reset();
             }
-            self.jobs.lock().requester = Some(request.token.clone());
+            self.jobs.lock().requester = Some(request.operator.as_ref().unwrap_or(&request.token).clone());
             let result = Box::pin(TakeoverAttempt::new(self, config, term, request).execute()).await;
             self.retire_copy(term).await;
             self.finish_job(result);
@@ -307,7 +313,7 @@ impl TakeoverCoordinator {
                     self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
                 }
                 LeaderCall::Start { action, accepted, token } => {
-                    match self.start_job(JobRequest { action, accepted, token }).await {
+                    match self.start_job(JobRequest::new(action, accepted, token, role)).await {
                         Ok(job) => LeaderReply::Job(job),
                         Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
                     }
@@ -364,6 +370,9 @@ impl TakeoverCoordinator {
         let state = self.replica.takeover();
         require_possible(request.action, state).map_err(|reason| (StatusCode::CONFLICT, reason))?;
         match state.registry {
+            ActiveRegistry::Tribune if let Some(secret) = &request.operator => {
+                config.authorize_operator(secret).await?
+            }
             ActiveRegistry::Tribune => config.authorize_in_tribune(&request.token).await?,
             ActiveRegistry::Consul => config.authorize_in_consul(&request.token).await?,
         }
@@ -404,10 +413,7 @@ impl CoordinatorConfig {
             Err(failure) => match failure.status {
                 // ACLs are disabled.
                 Some(StatusCode::UNAUTHORIZED) => Ok(()),
-                Some(StatusCode::FORBIDDEN) => Err((
-                    StatusCode::FORBIDDEN,
-                    "Permission denied: a management token of Consul is required".to_owned(),
-                )),
+                Some(StatusCode::FORBIDDEN) => Err((StatusCode::FORBIDDEN, NEEDS_CONSUL_TOKEN.to_owned())),
                 _ => Err((StatusCode::INTERNAL_SERVER_ERROR, failure.text)),
             },
         }

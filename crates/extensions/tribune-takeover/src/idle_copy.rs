@@ -1,6 +1,7 @@
 //! Keeps a server's HTTP API from serving while its log says that Consul is in charge, whatever its configuration.
 //!
-//! The idle copy would accept tokens that Consul has revoked, and writes that the next switch discards.
+//! The idle copy would accept tokens that Consul has revoked, and writes that the next switch discards. Root may
+//! still manage the hosts: see `IdleHandling`.
 
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;

@@ -29,6 +29,7 @@ mod idle_copy;
 mod messages;
 mod wan_gate;
 
+mod operator;
 mod participant;
 mod proxy;
 
@@ -40,6 +41,7 @@ pub use data_dir::{encode_registrations, read_registrations};
 pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkReadiness};
 pub use idle_copy::IdleCopyGuard;
 pub use messages::{TakeoverMember, TakeoverRequest};
+pub use operator::{OperatorCredential, is_forwarded_for_operator};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};
 pub use proxy::without_wait;
 pub use wan_gate::WanGate;

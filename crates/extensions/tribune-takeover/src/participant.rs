@@ -92,7 +92,7 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns the token that is most likely to have `agent:write` on Consul's agent.
     fn agent_secret(&self) -> TokenSecret;
 
-    /// Returns the secret that a registration is written with, or `None` for the default token.
+    /// Returns the secret that a registration is written with in Consul, or `None` for the default token.
     fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret>;
 }
 

@@ -27,6 +27,7 @@ use self::proxied_request::ProxiedRequest;
 use crate::consul_api::{request_token, set_token};
 use crate::idle_copy::idle_refusal;
 use crate::messages::{LeaderCall, LeaderReply};
+use crate::operator::requester_of;
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
@@ -270,7 +271,7 @@ impl TakeoverParticipant {
             (Method::PUT, Some(action), _) => {
                 let names = query.iter().flat_map(|query| query.get_all("accept"));
                 match names.map(str::parse).collect::<Result<Vec<TakeoverRisk>, String>>() {
-                    Ok(accepted) => LeaderCall::Start { action, accepted, token: request_token(&request) },
+                    Ok(accepted) => LeaderCall::Start { action, accepted, token: requester_of(&request) },
                     Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
                 }
             }

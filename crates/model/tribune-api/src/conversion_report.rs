@@ -15,6 +15,8 @@ const EXAMPLE_CHARS_MAX: usize = 200;
 pub const CONSUL_SERVERS: &str = "Consul servers";
 /// The kind of the lock delays. Skipping them loses no data: they last for seconds.
 pub const LOCK_DELAYS: &str = "Lock delays";
+/// The kind of what `init`, `join` and `invite` create. Skipping it loses no data: only Tribune can use it, and keeps it.
+pub const OWN_CREDENTIALS: &str = "Tribune's credentials";
 /// The kind of the cluster peerings.
 pub const PEERINGS: &str = "Peerings";
 
@@ -69,7 +71,8 @@ impl ConversionReport {
     /// Returns the rows of data that the target does not get, whether skipped or rejected.
     pub fn losses(&self) -> impl Iterator<Item = &ConversionRow> {
         let missing = self.rows.iter().filter(|row| row.outcome != ConversionOutcome::Converted);
-        missing.filter(|row| row.reason != UNUSED && ![CONSUL_SERVERS, LOCK_DELAYS].contains(&row.kind.as_str()))
+        let harmless = [CONSUL_SERVERS, LOCK_DELAYS, OWN_CREDENTIALS];
+        missing.filter(move |row| row.reason != UNUSED && !harmless.contains(&row.kind.as_str()))
     }
 
     /// Returns whether the source has cluster peerings.

@@ -46,6 +46,8 @@ pub struct ApiRoute {
     pub subject: RouteSubject,
     /// Which rules silently omit records from the response to a `GET`.
     pub filter: ResponseFilter,
+    /// Who serves it while Consul is in charge.
+    pub idle: IdleHandling,
     /// Identifies it to code outside its handler that treats it specially.
     pub kind: RouteKind,
 }
@@ -165,6 +167,20 @@ pub enum ResponseFilter {
     KeyPrefix,
     /// The one that guards the kind of configuration entry in the path.
     ConfigKind,
+}
+
+/// Who serves a route during a migration, while Consul is in charge.
+///
+/// Tribune's data is then an outdated copy, but its hosts, servers and keys are its own. Only the operator of an enrolled
+/// host may manage them, because that is the one credential that Consul cannot have revoked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IdleHandling {
+    /// Consul serves every caller.
+    Proxy,
+    /// Tribune serves that operator, and Consul all others.
+    ServeOperator,
+    /// Tribune serves that operator, and refuses all others, because Consul has no such route.
+    ServeOnlyOperator,
 }
 
 /// The routes that need special treatment before or outside their handlers.

@@ -54,7 +54,7 @@ pub use kubernetes::{KubernetesCluster, POD_TOKEN_FILE, TokenReviewConfig};
 pub use login::{LoginClaims, LoginGrants, ServiceAccountClaims};
 pub use object::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT,
-    GLOBAL_READ_ONLY, InvalidAclId, TokenSecret,
+    GLOBAL_READ_ONLY, InvalidAclId, TokenSecret, UNKNOWN_TOKENS_POLICY,
 };
 pub use oidc::{OIDC_METHOD, OidcClient, is_listed_redirect};
 pub(crate) use permission::UnnamedCaller;

@@ -33,6 +33,8 @@ pub(crate) struct AgentTokenStore {
     changed: watch::Sender<()>,
     /// The token that an enrolled host derives from its key.
     host: Option<TokenSecret>,
+    /// The agent token that Consul's agent has persisted, if this host is enrolled and so does not adopt it.
+    of_consul_agent: Mutex<Option<TokenSecret>>,
 }
 
 struct TokenSources {
@@ -116,6 +118,7 @@ impl AgentTokenStore {
             file,
             changed: watch::Sender::new(()),
             host: None,
+            of_consul_agent: Mutex::default(),
         };
         if is_file_outdated {
             store.persist(&store.sources.lock())?;
@@ -157,6 +160,16 @@ impl AgentTokenStore {
         self.host.as_ref().or(self.load().get(AgentTokenPurpose::Agent)).map(TokenSecret::to_operator)
     }
 
+    /// Returns the token of this host, if it is enrolled.
+    pub(crate) fn host_secret(&self) -> Option<&TokenSecret> {
+        self.host.as_ref()
+    }
+
+    /// Returns what stands for `secret` in a request to Consul, which knows neither this host nor its operator.
+    pub(crate) fn in_consul(&self, secret: &TokenSecret) -> Option<TokenSecret> {
+        if secret.is_of_host() { self.of_consul_agent.lock().clone() } else { Some(secret.clone()) }
+    }
+
     /// Returns a receiver that is notified whenever a token changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
@@ -178,14 +191,30 @@ impl AgentTokenStore {
         Ok(())
     }
 
-    /// Sets the tokens that a Consul agent has persisted in `data_dir`. Blocks on disk I/O.
+    /// Sets the tokens that a Consul agent has persisted in `data_dir`. An enrolled host keeps its own in place of
+    /// the agent token, which would outlive its expulsion. Blocks on disk I/O.
     pub(crate) fn adopt(&self, data_dir: &Path) -> anyhow::Result<()> {
-        for (kind, token) in read_file(&data_dir.join(AGENT_TOKENS_FILE))? {
+        for (kind, token) in self.read_consul_file(data_dir)? {
             if self.file.is_some() && self.load().get(kind) != Some(&token.secret) {
                 self.set(kind, Some(token.secret))?;
             }
         }
         Ok(())
+    }
+
+    /// Notes the agent token for [`Self::in_consul`] without adopting any, which an agent that starts after the switch
+    /// must not. Blocks on disk I/O.
+    pub(crate) fn note_consul_token(&self, data_dir: &Path) -> anyhow::Result<()> {
+        self.read_consul_file(data_dir).map(drop)
+    }
+
+    /// Returns the tokens in Consul's file that this agent may adopt.
+    fn read_consul_file(&self, data_dir: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, PersistedToken>> {
+        let mut persisted = read_file(&data_dir.join(AGENT_TOKENS_FILE))?;
+        if self.host.is_some() {
+            *self.of_consul_agent.lock() = persisted.remove(&AgentTokenPurpose::Agent).map(|token| token.secret);
+        }
+        Ok(persisted)
     }
 
     /// Applies the tokens of a reloaded configuration. A new one replaces the token that was set through the API. Blocks
@@ -345,6 +374,21 @@ mod tests {
             assert_eq!(purposes.map(|kind| in_use(&store, kind)), ["2", "set", "set", "2"]);
             assert_eq!(in_use(&open(old), ForRequests), "1");
         }
+    }
+
+    #[test]
+    fn an_enrolled_host_uses_the_agent_token_of_consul_only_there() {
+        let [own, consul] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        std::fs::write(consul.path().join(AGENT_TOKENS_FILE), r#"{"agent":"a","default":"d"}"#).unwrap();
+        let host = TokenSecret::for_host([7; 16]);
+        let store = AgentTokenStore::open(tokens(&[]), Some(own.path())).unwrap();
+        let store = AgentTokenStore { host: Some(host.clone()), ..store };
+        store.set_login_token(host.clone());
+        assert_eq!(store.in_consul(&host), None);
+
+        store.adopt(consul.path()).unwrap();
+        assert_eq!([Agent, ForRequests].map(|kind| in_use(&store, kind)), [host.expose_secret(), "d"]);
+        assert_eq!(store.in_consul(&host.to_operator()), Some(TokenSecret::new("a")));
     }
 
     #[test]

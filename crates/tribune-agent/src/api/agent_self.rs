@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tribune_api::agent::{AgentFacts, AgentSelf, AgentSelfConfig, CoordinateBody, MemberBody, StatsSection};
 use tribune_api::diagnosis::{AgentFinding, BackupStatus, NacosStatus, XdsStatus};
 use tribune_core::Node as Record;
+use tribune_core::acl::DefaultPolicy;
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::ExternalSummary;
 use tribune_core::coordinate::Coordinate;
@@ -176,6 +177,7 @@ fn agent_facts(node: &AgentDescriber, settings: &Settings) -> AgentFacts {
         webhook_elsewhere: node.alerts.webhook_elsewhere(),
         lost_enrollment: node.host_name.has_lost_name().then(|| NOT_ENROLLED.to_owned()),
         reload_failed: node.reloads.has_failed(),
+        allows_anonymous: settings.tls.trust.is_enrolled() && settings.acl.default_policy == DefaultPolicy::Allow,
         refused_connections: refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect(),
         foreign_servers,
         blocked_node: blocked_node.into_iter().collect(),

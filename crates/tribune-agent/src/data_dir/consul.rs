@@ -1,15 +1,16 @@
 //! Takes over from the data directory of a Consul agent, none of whose files are changed, and writes a new one.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use tribune_core::CheckId;
 use tribune_local::ImportedRegistrations;
 
 use super::{
-    AGENT_TOKENS_FILE, DataDir, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error,
-    write_atomically,
+    AGENT_TOKENS_FILE, DataDir, HOST_KEY_FILE, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES,
+    create_directory, io_error, write_atomically,
 };
 
 /// Paths that exist in a Consul data directory.
@@ -20,6 +21,9 @@ const OWN_DIR: &str = "tribune";
 
 /// The files that both products write in the same format.
 const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", AGENT_TOKENS_FILE];
+
+/// The key of the agent token in [`AGENT_TOKENS_FILE`].
+const AGENT_TOKEN_KEY: &str = "agent";
 
 impl DataDir {
     /// Creates `target`, the data directory of a Consul agent that replaces this agent as `node`. Returns the checks
@@ -53,19 +57,40 @@ pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Op
     }
 }
 
+/// Gives a new data directory the identity of the Consul agent whose directory is `source`. An enrolled host has its own
+/// gossip key and agent token, so it takes only the node ID and the tokens for its applications.
+pub(super) fn inherit_identity(source: &Path, target: &Path) -> anyhow::Result<()> {
+    if !target.join(HOST_KEY_FILE).exists() {
+        return copy_identity(source, target);
+    }
+    if let Some(id) = read_if_present(&source.join(NODE_ID_FILE))? {
+        write_atomically(&target.join(NODE_ID_FILE), id, 0o600)?;
+    }
+    let file = source.join(AGENT_TOKENS_FILE);
+    let Some(content) = read_if_present(&file)? else { return Ok(()) };
+    // The parse error may quote a secret.
+    let mut tokens: BTreeMap<String, String> =
+        serde_json::from_slice(&content).map_err(|_| anyhow!("{} is not a JSON map of strings", file.display()))?;
+    tokens.remove(AGENT_TOKEN_KEY);
+    write_atomically(&target.join(AGENT_TOKENS_FILE), serde_json::to_vec(&tokens)?, 0o600)
+}
+
 /// Copies the node ID, the gossip keys and the agent's tokens to a new data directory.
-pub(super) fn copy_identity(source: &Path, target: &Path) -> anyhow::Result<()> {
+fn copy_identity(source: &Path, target: &Path) -> anyhow::Result<()> {
     for name in IDENTITY_FILES {
-        let from = source.join(name);
         let to = target.join(name);
-        match fs::read(&from) {
-            Ok(content) => {
-                create_directory(to.parent().unwrap_or(target))?;
-                write_atomically(&to, content, 0o600)?;
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io_error("read", &from, error, "run Tribune as the user that Consul runs as")),
+        if let Some(content) = read_if_present(&source.join(name))? {
+            create_directory(to.parent().unwrap_or(target))?;
+            write_atomically(&to, content, 0o600)?;
         }
     }
     Ok(())
+}
+
+fn read_if_present(file: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+    match fs::read(file) {
+        Ok(content) => Ok(Some(content)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io_error("read", file, error, "run Tribune as the user that Consul runs as")),
+    }
 }

@@ -27,7 +27,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{RETRY_AFTER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
-use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
 use tribune_api::clients::WATCH_PROGRAM;
@@ -35,17 +34,18 @@ use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::request_token::{find_host_tokens, token_or_anonymous};
-use tribune_api::routes::ServedBy;
+use tribune_api::routes::{IdleHandling, ServedBy};
 use tribune_api::{ApiRoute, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, contains_invitation};
-use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
+use tribune_http::{BehindResponse, LeaderlessResponse, move_token_to_header, restore_in_redirect};
 use tribune_net::{ClientAddress, FairShare, RequestBody, StrangerLimiter, mark_behind, mark_leaderless};
 use tribune_rpc::accept_origin;
-use tribune_takeover::{IdleCopyGuard, TakeoverParticipant};
+use tribune_takeover::{IdleCopyGuard, OperatorCredential, TakeoverParticipant, is_forwarded_for_operator};
 use tribune_ui::ReaderAddress;
 
+use super::access_rules::HttpAccessRules;
 use super::http_backend::{Backend, RequestDestination};
 use super::probes::NodeReadiness;
 use super::rate_limits::RateLimits;
@@ -57,25 +57,11 @@ use crate::acl::agent_tokens::AgentTokenStore;
 use crate::callers::CallerLog;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 
-const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
-const ACCESS_RESTRICTED: &str = "Access is restricted";
 const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
 const UI_DISABLED: &str = "The web UI is disabled on this agent. To enable it, add `ui_config { enabled = true }` to its configuration and \
      restart it.\n";
 const ONLY_FOR_HOST: &str = "Permission denied: the token of a host works only for its own agent and operator socket";
 const AGENT_STARTING: &str = "the agent is starting; try again";
-
-/// Rules for rejecting requests.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct HttpAccessRules {
-    /// Blocked path prefixes (`http_config.block_endpoints`).
-    blocked_prefixes: Vec<String>,
-    /// Networks from which writes are accepted; empty means all
-    /// (`http_config.allow_write_http_from`).
-    write_networks: Vec<IpNet>,
-    /// Rejects cross-site requests from browsers.
-    cross_site_guard: CrossSiteGuard,
-}
 
 /// The front end of one listener. Clones share rules and backend.
 #[derive(Clone)]
@@ -344,7 +330,9 @@ impl HttpFrontend {
         }
 
         // 5. During a migration, a gate chooses between Tribune and Consul. A node has passed its own gate.
-        if let Some(takeover) = &active.takeover {
+        if let Some(takeover) = &active.takeover
+            && !self.manages_hosts(&active, route, request)
+        {
             if !matches!(self.listener, ListenerKind::Nodes) {
                 return self.pass_takeover_gate(takeover, &active, route, take(request)).await;
             }
@@ -360,7 +348,9 @@ impl HttpFrontend {
     async fn serve_from_tribune(&self, active: &ActiveBackend, route: &ApiRoute, request: &mut Request) -> Response {
         // 6. A server must not serve its copy of the data while its log says that Consul is in charge.
         let mut late_guard = None;
-        if let Some(guard) = &active.idle_guard {
+        if let Some(guard) = &active.idle_guard
+            && !self.manages_hosts(active, route, request)
+        {
             if !guard.suspects_idle() {
                 late_guard = Some(guard);
             } else if let Some(refusal) = guard.refusal(route).await {
@@ -393,6 +383,24 @@ impl HttpFrontend {
             return refusal;
         }
         response
+    }
+
+    /// Returns whether a request is about Tribune's own hosts and from the operator of one, so that Tribune serves it
+    /// whichever registry is in charge.
+    fn manages_hosts(&self, active: &ActiveBackend, route: &ApiRoute, request: &Request) -> bool {
+        if route.idle == IdleHandling::Proxy {
+            return false;
+        }
+        match self.listener {
+            ListenerKind::Nodes => is_forwarded_for_operator(request),
+            _ => self.enrolled_operator(active, request).is_some(),
+        }
+    }
+
+    /// Returns the credential of this host's operator, if the host is enrolled and the request relies on that.
+    fn enrolled_operator(&self, active: &ActiveBackend, request: &Request) -> Option<OperatorCredential> {
+        let is_operator = matches!(self.listener, ListenerKind::OperatorSocket) && active.operator_token.is_none();
+        if is_operator { OperatorCredential::lend(request, self.tokens.host_secret()?) } else { None }
     }
 
     /// Gives a request without a token that of this listener. Returns the `token` parameter, if it had one.
@@ -465,6 +473,13 @@ impl HttpFrontend {
         {
             return Box::pin(serve(request));
         }
+        if let Some(refusal) = takeover.refusal_for_client(route) {
+            debug!("rejecting the request because only root may manage hosts while Consul is in charge");
+            return Box::pin(ready(refusal));
+        }
+        if let Some(operator) = self.enrolled_operator(active, &request) {
+            request.extensions_mut().insert(operator);
+        }
         // Consul would give such a request its agent's default token instead.
         if matches!(self.listener, ListenerKind::OperatorSocket)
             && let Some(secret) = &active.operator_token
@@ -533,84 +548,4 @@ fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
-}
-
-impl HttpAccessRules {
-    pub(crate) fn new(settings: &Settings) -> Self {
-        let http = &settings.http;
-        let zone = &settings.dns.zone;
-        let own_names = [settings.identity.name.as_str(), settings.identity.host_name.as_str()];
-        let domains = [Some(&zone.domain), zone.alt_domain.as_ref()];
-        let domains: Vec<String> = domains.into_iter().flatten().map(ToString::to_string).collect();
-
-        Self {
-            blocked_prefixes: http.block_endpoints.clone(),
-            write_networks: http.allow_write_from.clone(),
-            cross_site_guard: CrossSiteGuard::new(&own_names, &domains, &http.allowed_hosts, &http.response_headers),
-        }
-    }
-
-    fn refusal_reason(&self, method: &Method, path: &str, client: Option<IpAddr>) -> Option<&'static str> {
-        if self.blocked_prefixes.is_empty() && self.write_networks.is_empty() {
-            return None;
-        }
-        // The router reads `%61` as `a` too, so it must not bypass the rules.
-        let path = routed_path(path);
-        if self.blocked_prefixes.iter().any(|prefix| path.starts_with(prefix.as_str())) {
-            return Some(ENDPOINT_BLOCKED);
-        }
-
-        let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
-        if self.write_networks.is_empty() || only_reads {
-            return None;
-        }
-
-        match client {
-            Some(client) if self.write_networks.iter().any(|net| net.contains(&client.to_canonical())) => None,
-            _ => Some(ACCESS_RESTRICTED),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn check(method: Method, path: &str, client: &str, expected: Option<&str>) {
-        let rules = HttpAccessRules {
-            blocked_prefixes: vec!["/v1/agent/self".to_owned()],
-            write_networks: vec!["10.0.0.0/8".parse().unwrap()],
-            ..HttpAccessRules::default()
-        };
-        assert_eq!(rules.refusal_reason(&method, path, Some(client.parse().unwrap())), expected, "{method} {path}");
-    }
-
-    #[test]
-    fn blocked_endpoints_are_rejected_in_any_encoding() {
-        check(Method::GET, "/v1/agent/self", "10.0.0.1", Some(ENDPOINT_BLOCKED));
-        check(Method::GET, "/v1/%61gent/s%65lf", "10.0.0.1", Some(ENDPOINT_BLOCKED));
-        check(Method::GET, "/v1/agent/services", "10.0.0.1", None);
-    }
-
-    #[test]
-    fn agent_local_paths_are_recognized_in_any_encoding() {
-        let is_served_by_agent = |path| !ApiRoute::of_path(path).needs_server();
-        assert!(
-            is_served_by_agent("/v1/agent/self")
-                && is_served_by_agent("/v1/%61gent/self")
-                && is_served_by_agent("/v1/even%74/list")
-        );
-        assert!(!is_served_by_agent("/v1/kv/v1/agent/") && !is_served_by_agent("/v1/%zzgent/self"));
-        assert!(is_served_by_agent("/rpc/propose") && is_served_by_agent("/") && !is_served_by_agent("/%761/kv/a"));
-    }
-
-    #[test]
-    fn writes_are_accepted_only_from_allowed_networks() {
-        check(Method::PUT, "/v1/agent/service/register", "10.0.0.1", None);
-        check(Method::PUT, "/v1/agent/service/register", "::ffff:10.0.0.1", None);
-        check(Method::PUT, "/v1/agent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
-        check(Method::PUT, "/v1/%61gent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
-        check(Method::GET, "/v1/agent/services", "192.0.2.1", None);
-        check(Method::PUT, "/v1/catalog/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
-    }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::setup::{CONFIG_DIR, InstalledHost};
+use tribune_api::agent::AgentFacts;
 use tribune_client::{agent, operator};
 
 use super::connection::{ConnectionArguments, block_on};
@@ -128,6 +129,12 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<()>
     ensure!(
         own.as_ref().ok().is_none_or(|own| host.has_node_id(&own.config.node_id)),
         "the agent that responded is not this host's, so nothing was changed. Check -http-addr and CONSUL_HTTP_ADDR"
+    );
+    // During a migration, Consul's agent has the same node ID, and a request with a token or an address reaches it.
+    ensure!(
+        own.as_ref().ok().is_none_or(|own| AgentFacts::from_stats(&own.stats).is_some()),
+        "Consul's agent responded, which must not leave, so nothing was changed. Run this without a token and an \
+         address, or stop Tribune's agent first"
     );
     let is_only_voter = own.and_then(|_| Ok(!may_erase() && !has_other_voter(&connection, host)?));
     ensure!(

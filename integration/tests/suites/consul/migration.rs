@@ -4,6 +4,7 @@ mod archives;
 mod auto_encrypt;
 mod data_dir;
 mod datacenters;
+mod enrolled;
 mod events;
 mod faults;
 mod handback;

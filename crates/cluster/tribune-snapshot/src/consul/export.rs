@@ -8,7 +8,7 @@ use std::io::Read;
 
 use flate2::Compression;
 use tribune_api::conversion_report::ConversionOutcome::{Converted, Skipped};
-use tribune_api::conversion_report::{ConversionReport, LOCK_DELAYS};
+use tribune_api::conversion_report::{ConversionReport, LOCK_DELAYS, OWN_CREDENTIALS};
 use tribune_core::acl::{AclId, AclObject, AclToken, AuthMethod, TokenSecret};
 use tribune_core::state::{AclTable, SnapshotRecord};
 use tribune_core::takeover::MARKER_QUERY;
@@ -100,6 +100,11 @@ impl ForeignRecords {
         Self { marker: Vec::new(), ..self }
     }
 
+    /// Returns whether an object is Tribune's own. `init` may have been given a token that Consul has too.
+    fn is_left_out(&self, object: &AclObject, acl: &AclTable) -> bool {
+        acl.is_of_setup(object) && !matches!(object, AclObject::Token(token) if self.secret_of(token).is_some())
+    }
+
     fn secret_of<'a>(&'a self, token: &'a AclToken) -> Option<&'a TokenSecret> {
         token.secret.plaintext().or_else(|| self.secrets.get(&token.accessor).filter(|it| token.secret.matches(it)))
     }
@@ -151,12 +156,18 @@ pub fn export_archive(
     let owns_acls = state.acl().bootstrapped() > Index(0) || state.federation().promotion().is_some();
     if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now)
         && owns_acls
+        && exports_management_token(state.acl(), foreign, now)
     {
         writer.put(record_type::INDEX, &record! {"Key": BOOTSTRAP_INDEX, "Value": bootstrapped});
     }
     let meta = ArchiveMeta::new(1, index, now.0, Vec::new());
     let archive = pack_state(meta, now.0 / 1000, writer.encoded, Compression::fast())?;
     Ok(ConsulExport { archive, index, report: writer.report })
+}
+
+/// Returns whether Consul gets a management token. Otherwise it must remain possible to bootstrap its ACLs.
+fn exports_management_token(acl: &AclTable, foreign: &ForeignRecords, now: Timestamp) -> bool {
+    acl.hosts().next().is_none() || acl.management_tokens(now).any(|token| !foreign.is_left_out(&token.value, acl))
 }
 
 /// Returns the names of the indexes to raise. Consul ignores those that its version does not use.
@@ -258,9 +269,15 @@ impl StateWriter {
         }
     }
 
+    fn skip_own_credential(&mut self) {
+        self.report.note(OWN_CREDENTIALS, Skipped, "Consul cannot use those of init, join and invite", "");
+    }
+
     fn write_acl_object(&mut self, object: &Versioned<AclObject>, table: &AclTable, foreign: &ForeignRecords) {
         let kind = acl_kind(&object.value);
         let (record_type, value) = match &object.value {
+            AclObject::Admission(_) => return,
+            own if foreign.is_left_out(own, table) => return self.skip_own_credential(),
             AclObject::Token(token) => match foreign.secret_of(token) {
                 Some(secret) => (record_type::TOKEN, acl::write_token(token, secret, table)),
                 None => {
@@ -279,10 +296,7 @@ impl StateWriter {
             }
             AclObject::AuthMethod(method) => (record_type::AUTH_METHOD, acl::write_auth_method(method)),
             AclObject::BindingRule(rule) => (record_type::BINDING_RULE, acl::write_binding_rule(rule)),
-            AclObject::Admission(_) => return,
-            AclObject::Invitation(invitation) => {
-                return self.report.note(kind, Skipped, "Consul has none", invitation.id.as_str());
-            }
+            AclObject::Invitation(_) => return self.skip_own_credential(),
         };
         self.put_counted(kind, record_type, value, object);
     }

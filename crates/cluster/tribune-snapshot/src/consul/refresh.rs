@@ -237,6 +237,7 @@ impl ConsulRefresh {
 
     fn tokens<'a>(&'a self, table: &'a AclTable) -> impl Iterator<Item = &'a AclToken> {
         table.objects().filter_map(move |object| match &object.value {
+            own if table.is_of_setup(own) => None,
             AclObject::Token(token) if token.is_local || self.is_primary => Some(token),
             _ => None,
         })

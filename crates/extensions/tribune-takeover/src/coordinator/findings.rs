@@ -91,11 +91,17 @@ pub(super) fn of_reports(reports: &AgentReports, missing: &[String]) -> Vec<Take
     silent.into_iter().chain(quotes.into_values().rev().flatten()).collect()
 }
 
+/// Returns whether Consul, from `/v1/agent/self`, is known to have ACLs disabled.
+pub(super) fn lacks_acls(agent: &Value) -> bool {
+    agent["DebugConfig"]["ACLsEnabled"] == false
+}
+
 /// Compares the default ACL policy of Consul, from `/v1/agent/self`, with Tribune's.
 pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<TakeoverFinding> {
     // Later versions nest the setting.
     let sections = [&agent["DebugConfig"], &agent["DebugConfig"]["ACLResolverSettings"]];
     let theirs = sections.iter().find_map(|it| it["ACLDefaultPolicy"].as_str()).unwrap_or("unknown");
+    let theirs = if lacks_acls(agent) { "allow" } else { theirs };
     let (severity, own) = match (theirs, own) {
         ("deny", DefaultPolicy::Allow) => (Error, "allow"),
         ("unknown", DefaultPolicy::Allow) => (Warning(TakeoverRisk::DefaultPolicy), "allow"),
@@ -129,7 +135,7 @@ pub(super) fn of_templated_policies(agent: &Value, state: &State) -> Option<Take
         return None;
     }
     let mut names = Vec::new();
-    for object in state.acl().objects() {
+    for object in state.acl().objects().filter(|object| !state.acl().is_of_setup(&object.value)) {
         match &object.value {
             AclObject::Token(token) if !token.grants.templated_policies.is_empty() => {
                 names.push(format!("token {}", token.accessor.as_str()));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
 use tribune_api::takeover::{TakeoverAction, TakeoverRisk};
+use tribune_core::acl::DefaultPolicy;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
@@ -106,6 +107,10 @@ impl TakeoverAttempt<'_> {
         let markers = Box::pin(config.consul.read_remote_markers(config.datacenter.as_str())).await?;
         self.note_remote_writes(ActiveRegistry::Tribune, &markers);
 
+        let agent = self.describe_consul_agent().await?;
+        // Root on an enrolled server needs none of Consul's tokens to manage Tribune.
+        let has_operator = self.coordinator.replica.state().acl().hosts().any(|host| host.is_server);
+        let needs_no_token = findings::lacks_acls(&agent) && has_operator;
         let archived = State::with_acl_of(&copy.records);
         let now = tribune_clock::now().into();
         let is_manager = archived.acl().management_accessor(&self.request.token, now).is_some();
@@ -114,7 +119,7 @@ impl TakeoverAttempt<'_> {
                 Warning(TakeoverRisk::AclsDisabled),
                 "Consul has ACL tokens, but acl.enabled is not set in Tribune.",
             )),
-            Some(_) if !is_manager => Some(finding(
+            Some(_) if !is_manager && !needs_no_token => Some(finding(
                 Error,
                 "Your token would not be a management token in Tribune. Both must have ACLs enabled, and a secondary \
                  datacenter needs acl.enable_token_replication in Consul.",
@@ -122,8 +127,6 @@ impl TakeoverAttempt<'_> {
             _ => None,
         });
 
-        let response = config.consul.get("/v1/agent/self", &self.request.token).await?;
-        let agent: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
         self.note(findings::of_version(&agent));
         self.note(config.authorizer.default_policy().and_then(|policy| findings::of_default_policy(&agent, policy)));
 
@@ -146,9 +149,20 @@ impl TakeoverAttempt<'_> {
         Ok(copy)
     }
 
+    async fn describe_consul_agent(&self) -> Result<serde_json::Value, String> {
+        let response = self.config.consul.get("/v1/agent/self", &self.request.token).await?;
+        Ok(serde_json::from_slice(response.body()).unwrap_or_default())
+    }
+
     async fn restore(&self, mut records: Vec<SnapshotRecord>) -> Result<(), String> {
         let state = self.confirmed_state().await?;
         state.complete_import(&mut records);
+        // A Consul without ACLs ignores whatever token an application sends.
+        if self.config.authorizer.default_policy() == Some(DefaultPolicy::Allow)
+            && findings::lacks_acls(&self.describe_consul_agent().await?)
+        {
+            records.push(state.unknown_tokens_record());
+        }
         if *state.federation().primary(&self.config.primary) != self.config.datacenter {
             hash_global_secrets(&mut records);
         }

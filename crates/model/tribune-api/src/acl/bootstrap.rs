@@ -63,7 +63,7 @@ pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> 
         auth_method: None,
         created: now,
         expires: None,
-        origin: tribune_core::acl::CredentialOrigin::root("the setup of the datacenter"),
+        origin: tribune_core::acl::CredentialOrigin::of_setup(),
     }
 }
 

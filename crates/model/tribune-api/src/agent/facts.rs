@@ -32,6 +32,8 @@ pub struct AgentFacts {
     pub lost_enrollment: Option<String>,
     /// Whether its last reload has failed.
     pub reload_failed: bool,
+    /// Whether it is enrolled, and yet has the default policy `allow`.
+    pub allows_anonymous: bool,
     /// Why it has recently refused connections, by address.
     pub refused_connections: StatsSection,
     /// The failed servers at whose address another datacenter responds, with that address.
@@ -64,6 +66,7 @@ impl AgentFacts {
             webhook_elsewhere: entry("missing_webhook", "set_on"),
             lost_enrollment: entry("enrollment", "lost"),
             reload_failed: stats.contains_key("reload"),
+            allows_anonymous: entry("anonymous", "allowed").is_some(),
             ..Self::default()
         };
         for (name, list) in facts.lists() {
@@ -106,6 +109,9 @@ impl AgentFacts {
         }
         if let Some(reason) = self.lost_enrollment {
             put("enrollment", "lost", reason);
+        }
+        if self.allows_anonymous {
+            put("anonymous", "allowed", "true".to_owned());
         }
         // Released versions take the section itself for a failure, so it must never say `false`.
         if self.reload_failed {
@@ -192,6 +198,7 @@ mod tests {
             webhook_elsewhere: Some("s1".to_owned()),
             lost_enrollment: Some("expelled".to_owned()),
             reload_failed: true,
+            allows_anonymous: true,
             refused_connections: list("a"),
             foreign_servers: list("b"),
             blocked_node: list("c"),
@@ -202,6 +209,7 @@ mod tests {
             without_token: list("h"),
         };
         let stats = json!({
+            "anonymous": {"allowed": "true"},
             "build": {"tribune": "0.1.0"},
             "nacos": {"port": "8848", "connections": "1", "ephemeral_instances": "2", "watches": "3"},
             "xds": {"port": "-1", "streams": "4", "watches": "5"},

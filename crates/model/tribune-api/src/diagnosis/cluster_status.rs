@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
-use super::{AgentFinding, IdleConsulStatus, Problem, ProblemKind, QuotaStatus};
+use super::{AgentFinding, IdleConsulStatus, IdleTribuneStatus, Problem, ProblemKind, QuotaStatus};
 use crate::acl::StrandedInstance;
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
@@ -147,6 +147,12 @@ pub struct ClusterStatus {
     /// What is wrong with the idle Consul during a migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_consul: Option<IdleConsulStatus>,
+    /// Tribune's own cluster while Consul is in charge, or `None` if it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_tribune: Option<IdleTribuneStatus>,
+    /// Whether the agent is enrolled, and yet allows requests without a token.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allows_anonymous: bool,
     /// Queries that failed, with the reasons.
     pub unanswered: Vec<FailedQuery>,
 }

@@ -192,6 +192,7 @@ fn agent_status(AgentSelf { stats, backup, .. }: AgentSelf) -> ClusterStatus {
         unapplied_keys: facts.unapplied_keys,
         reload_failed: facts.reload_failed,
         left_out: facts.left_out,
+        allows_anonymous: facts.allows_anonymous,
         takeover_routes: facts.takeover_routes,
         ..ClusterStatus::default()
     }
@@ -232,7 +233,8 @@ fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
     member.tags.get(name).map(String::as_str)
 }
 
-pub(crate) fn is_alive(member: &MemberBody) -> bool {
+/// Returns whether gossip reports a member as alive.
+pub fn is_alive(member: &MemberBody) -> bool {
     member.status == MEMBER_ALIVE
 }
 

@@ -165,6 +165,7 @@ impl Diagnosis<'_> {
             let next = "Start Consul's agent here, and restore the quorum of Consul's servers.";
             self.fault(Kind::NoLeader, &status.datacenter, what, next);
         }
+        self.problems.extend(status.idle_tribune.iter().flat_map(|idle| idle.problems(&status.node)));
     }
 
     fn check_quorum(&mut self) {

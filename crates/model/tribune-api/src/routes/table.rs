@@ -6,6 +6,7 @@ use tribune_core::acl::Resource::{Acl, Agent, Key, Keyring, Mesh, Node, Operator
 
 use super::ApiRoute;
 use super::BodyClass::{Archive, KvValue, Policy, Standard, Transaction};
+use super::IdleHandling::{Proxy, ServeOnlyOperator, ServeOperator};
 use super::RateClass::{Exempt, Limited};
 use super::ResponseFilter::{ByResource, ConfigKind, Discovery, KeyPrefix, Unfiltered};
 use super::ResponseReuse::{Cached, Never, Shared};
@@ -41,6 +42,7 @@ macro_rules! classes {
             body: $body,
             subject: $subject,
             filter: $filter,
+            idle: Proxy,
             kind: Ordinary,
         };)+
     };
@@ -83,18 +85,18 @@ pub static ROUTES: &[ApiRoute] = rows! {
 
     // The agent.
     "/v1/agent/version"                         AGENT   [Open];
-    "/v1/agent/self"                            AGENT   [AGENT_READ] subject: Identity;
-    "/v1/agent/metrics"                         AGENT   [AGENT_READ] subject: Process;
-    "/v1/agent/metrics/stream"                  AGENT   [AGENT_READ];
-    "/v1/agent/monitor"                         AGENT   [AGENT_READ];
-    "/v1/agent/host"                            AGENT   [OPERATOR_READ];
-    "/v1/agent/members"                         AGENT   [ByName];
+    "/v1/agent/self"                            AGENT   [AGENT_READ] subject: Identity, idle: ServeOperator;
+    "/v1/agent/metrics"                         AGENT   [AGENT_READ] subject: Process, idle: ServeOperator;
+    "/v1/agent/metrics/stream"                  AGENT   [AGENT_READ] idle: ServeOperator;
+    "/v1/agent/monitor"                         AGENT   [AGENT_READ] idle: ServeOperator;
+    "/v1/agent/host"                            AGENT   [OPERATOR_READ] idle: ServeOperator;
+    "/v1/agent/members"                         AGENT   [ByName] idle: ServeOperator;
     "/v1/agent/reload"                          AGENT   [AGENT_WRITE];
     "/v1/tribune/alerts/test"                   AGENT   [AGENT_WRITE];
-    "/v1/agent/leave"                           AGENT   [AGENT_WRITE] kind: Leave;
-    "/v1/agent/join/{*address}"                 AGENT   [AGENT_WRITE];
+    "/v1/agent/leave"                           AGENT   [AGENT_WRITE] kind: Leave, idle: ServeOperator;
+    "/v1/agent/join/{*address}"                 AGENT   [AGENT_WRITE] idle: ServeOperator;
     "/v1/agent/token/{*kind}"                   AGENT   [AGENT_WRITE];
-    "/v1/agent/force-leave/{*node}"             AGENT   [OPERATOR_WRITE];
+    "/v1/agent/force-leave/{*node}"             AGENT   [OPERATOR_WRITE] idle: ServeOperator;
     "/v1/agent/maintenance"                     AGENT   [OwnNode(Node, Write)];
     "/v1/agent/services"                        AGENT   [ByName];
     "/v1/agent/service/{*id}"                   AGENT   [ByName];
@@ -157,7 +159,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/history/purge"                 SERVER  [ByName];
     "/v1/tribune/since"                         CACHED  [ByName] filter: Discovery;
     // The handler shows details only to callers with `operator:read`.
-    "/v1/tribune/datacenters"                   CACHED  [ByName];
+    "/v1/tribune/datacenters"                   CACHED  [ByName] idle: ServeOperator;
 
     // Keys, sessions, events, queries.
     "/v1/kv/{*key}"                             SERVER  [ByName] body: KvValue, filter: KeyPrefix;
@@ -177,14 +179,15 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/query/{*id}"                           CACHED  [ByName] subject: PreparedQuery;
 
     // Operators.
-    "/v1/operator/raft/configuration"           SERVER  [ACL_WRITE, GET => OPERATOR_READ];
-    "/v1/operator/raft/peer"                    SERVER  [OPERATOR_WRITE];
-    "/v1/operator/raft/transfer-leader"         SERVER  [OPERATOR_WRITE];
+    "/v1/operator/raft/configuration"           SERVER  [ACL_WRITE, GET => OPERATOR_READ] idle: ServeOperator;
+    "/v1/operator/raft/peer"                    SERVER  [OPERATOR_WRITE] idle: ServeOperator;
+    "/v1/operator/raft/transfer-leader"         SERVER  [OPERATOR_WRITE] idle: ServeOperator;
     "/v1/operator/autopilot/configuration"      SERVER  [ACL_WRITE, GET => OPERATOR_READ, PUT => OPERATOR_WRITE];
-    "/v1/operator/autopilot/health"             SERVER  [OPERATOR_READ];
-    "/v1/operator/autopilot/state"              SERVER  [OPERATOR_READ];
+    "/v1/operator/autopilot/health"             SERVER  [OPERATOR_READ] idle: ServeOperator;
+    "/v1/operator/autopilot/state"              SERVER  [OPERATOR_READ] idle: ServeOperator;
     "/v1/operator/usage"                        SERVER  [OPERATOR_READ];
-    "/v1/operator/keyring"                      SERVER  [Needs(Keyring, Write), GET => Needs(Keyring, Read)];
+    "/v1/operator/keyring"                      SERVER  [Needs(Keyring, Write), GET => Needs(Keyring, Read)]
+                                                        idle: ServeOperator;
     "/v1/operator/{*rest}"                      SERVER  [OPERATOR_WRITE];
     "/v1/tribune/restrictions"                  CACHED  [OPERATOR_READ];
     // Sharing or replacing ACL data, promoting and lifting a restriction also need `acl:write`, which handlers check.
@@ -256,15 +259,16 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/acl/explain"                   CACHED  [ByName];
     "/v1/tribune/acl/holders"                   CACHED  [ACL_READ];
     "/v1/tribune/acl/refusals"                  CACHED  [ACL_READ];
-    "/v1/tribune/hosts"                         CACHED  [ACL_READ];
-    "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];
+    "/v1/tribune/hosts"                         CACHED  [ACL_READ] idle: ServeOnlyOperator;
+    "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE] idle: ServeOnlyOperator;
     "/v1/tribune/acl/usage"                     SERVER  [ACL_READ] reuse: Never;
     "/v1/tribune/acl/credentials"               SERVER  [ACL_WRITE] reuse: Never;
-    "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never;
-    "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never;
-    "/v1/tribune/backup-secret"                 SERVER  [ACL_WRITE] reuse: Never, wan: Closed;
-    "/v1/tribune/ca"                            SERVER  [ACL_READ] reuse: Never;
-    "/v1/tribune/ca/rotate"                     CACHED  [ACL_WRITE];
+    "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never,
+                                                        idle: ServeOnlyOperator;
+    "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never, idle: ServeOnlyOperator;
+    "/v1/tribune/backup-secret"                 SERVER  [ACL_WRITE] reuse: Never, wan: Closed, idle: ServeOnlyOperator;
+    "/v1/tribune/ca"                            SERVER  [ACL_READ] reuse: Never, idle: ServeOnlyOperator;
+    "/v1/tribune/ca/rotate"                     CACHED  [ACL_WRITE] idle: ServeOnlyOperator;
     "/v1/tribune/acl/datacenters"               CACHED  [ACL_READ];
     "/v1/tribune/acl/datacenters/{*name}"       CACHED  [ACL_WRITE];
 };

@@ -56,6 +56,11 @@ impl CredentialOrigin {
         Self { maker: maker.chars().take(MAKER_CHARACTERS_MAX).collect(), ..Self::default() }
     }
 
+    /// Returns the origin of a datacenter's first management token.
+    pub fn of_setup() -> Self {
+        Self::root("the setup of the datacenter")
+    }
+
     /// Returns whether nothing was recorded.
     pub fn is_unknown(&self) -> bool {
         *self == Self::default()

@@ -22,6 +22,10 @@ pub const GLOBAL_MANAGEMENT: AclId = AclId(SmolStr::new_static("00000000-0000-00
 /// The built-in policy that allows all reads.
 pub const GLOBAL_READ_ONLY: AclId = AclId(SmolStr::new_static("00000000-0000-0000-0000-000000000002"));
 
+/// The policy that marks a datacenter whose applications may send any token, because Consul had no ACLs. It has no
+/// rules. While it exists and the default policy allows, an unknown token counts as the anonymous one.
+pub const UNKNOWN_TOKENS_POLICY: AclId = AclId(SmolStr::new_static("74726962-756e-4500-8000-000000000002"));
+
 /// The accessor ID of the token used for requests without one.
 pub const ANONYMOUS_TOKEN: AclId = AclId(SmolStr::new_static("00000000-0000-0000-0000-000000000002"));
 

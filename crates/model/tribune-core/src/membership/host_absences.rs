@@ -4,7 +4,7 @@
 //! must have seen the host absent for the whole timeout. It measures that on its monotonic clock, and its successor
 //! starts over, so no wrong date can shorten it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::acl::{AclId, EnrolledHost};
@@ -25,12 +25,13 @@ impl HostAbsences {
         Self { timeout, since: BTreeMap::new() }
     }
 
-    /// Notes which hosts are absent at `now`, and returns those to reap. A server in the Raft configuration is kept,
-    /// because the quorum may come to depend on it.
-    pub fn observe(&mut self, view: View<'_>, raft_servers: &[FoldedName], now: Duration) -> Vec<AclId> {
+    /// Notes which hosts are absent at `now`, and returns those to reap. `kept` must include the servers in the Raft
+    /// configuration, because the quorum may come to depend on them.
+    pub fn observe(&mut self, view: View<'_>, kept: &[FoldedName], now: Duration) -> Vec<AclId> {
         let before = std::mem::take(&mut self.since);
         let mut due = Vec::new();
-        for host in view.state().acl().hosts().filter(|host| !raft_servers.contains(&host.node.folded())) {
+        let kept: BTreeSet<_> = kept.iter().collect();
+        for host in view.state().acl().hosts().filter(|host| !kept.contains(&host.node.folded())) {
             if view.state().is_host_absent(host) || !is_missing(host, view) {
                 continue;
             }

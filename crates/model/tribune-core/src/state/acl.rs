@@ -523,6 +523,9 @@ impl State {
     /// Resolves a token for a datacenter at `now`, or returns `None` if it is unknown or expired. Callers without a
     /// token get the rights of the anonymous token, which need not exist.
     pub fn authorize(&self, secret: &TokenSecret, scope: &AccessScope, now: Timestamp) -> Option<TokenAuthority> {
+        if scope.default == DefaultPolicy::Allow && self.acl.ignores_token(secret) {
+            return Some(self.acl.resolve(self.acl.token(&ANONYMOUS_TOKEN), secret.clone(), scope));
+        }
         let token = self.acl.token_by_secret(secret).filter(|token| token.is_valid(now));
         let is_anonymous = *secret == TokenSecret::ANONYMOUS;
         if token.is_none() && !is_anonymous {

@@ -3,16 +3,21 @@
 use std::sync::Arc;
 
 use super::{LIVENESS_CHECK, SnapshotRecord, State, Topic};
-use crate::acl::{AclId, AclKey, AclObject, TokenSecret};
+use crate::acl::{
+    ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclToken, CredentialOrigin, GLOBAL_MANAGEMENT,
+    GLOBAL_READ_ONLY, TokenSecret, UNKNOWN_TOKENS_POLICY,
+};
 use crate::authority::Authority;
-use crate::ids::FoldedName;
+use crate::ids::{FoldedName, Index};
+use crate::model::Versioned;
 use crate::reconcile::SERVER_INSTANCE;
 
 impl State {
-    /// Adds this state's servers and configuration entries to `imported`, and its admissions unless their tokens are
-    /// missing there.
+    /// Adds this state's servers, configuration entries and first management token to `imported`, and its admissions
+    /// unless their tokens are missing there. Every restore keeps the hosts and the invitations.
     pub fn complete_import(&self, imported: &mut Vec<SnapshotRecord>) {
         self.add_servers_to(imported);
+        self.add_setup_to(imported);
         let is_imported = |accessor: &AclId| {
             let key = AclKey::Token(accessor.clone());
             imported.iter().any(|record| matches!(record, SnapshotRecord::Acl(object) if object.value.key() == key))
@@ -22,6 +27,51 @@ impl State {
         let admissions: Vec<_> = admissions.map(|object| SnapshotRecord::Acl(Box::new(object.clone()))).collect();
         imported.extend(admissions);
         imported.extend(self.config.entries.values().map(|entry| SnapshotRecord::ConfigEntry(Box::new(entry.clone()))));
+    }
+
+    /// Adds the ACL objects that `init` or `join` has led to, except those of which `imported` has its own version.
+    fn add_setup_to(&self, imported: &mut Vec<SnapshotRecord>) {
+        if self.acl.hosts().next().is_none() {
+            return;
+        }
+        let archived = Self::with_acl_of(imported).acl;
+        let is_bootstrapped = self.acl.bootstrapped > Index(0);
+        let is_kept = |object: &&Versioned<AclObject>| match &object.value {
+            AclObject::Policy(policy) => [GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY].contains(&policy.id),
+            AclObject::Token(token) if token.accessor == ANONYMOUS_TOKEN => true,
+            AclObject::Token(token) => {
+                // A secondary's global tokens are copies, which the primary may have revoked since.
+                is_first_management_token(token)
+                    && (token.is_local || is_bootstrapped)
+                    && archived.token_by_hash(&token.secret.hash()).is_none()
+            }
+            AclObject::Role(_)
+            | AclObject::AuthMethod(_)
+            | AclObject::BindingRule(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => false,
+        };
+        let kept = self.acl.objects().filter(is_kept).filter(|object| archived.object(&object.value.key()).is_none());
+        imported.extend(kept.map(|object| SnapshotRecord::Acl(Box::new(object.clone()))));
+
+        // Otherwise anybody could take a management token, if Consul has no ACLs.
+        if is_bootstrapped && !imported.iter().any(|record| matches!(record, SnapshotRecord::AclBootstrapped(_))) {
+            imported.push(SnapshotRecord::AclBootstrapped(self.acl.bootstrapped));
+        }
+    }
+
+    /// Returns the record of [`UNKNOWN_TOKENS_POLICY`], for the import of a Consul without ACLs.
+    pub fn unknown_tokens_record(&self) -> SnapshotRecord {
+        let policy = AclPolicy {
+            id: UNKNOWN_TOKENS_POLICY,
+            name: "tribune-unknown-tokens".into(),
+            description: "While this exists and the default policy is allow, unknown tokens count as anonymous".into(),
+            text: String::new(),
+            rules: Vec::new(),
+            datacenters: Vec::new(),
+        };
+        let value = AclObject::Policy(policy);
+        SnapshotRecord::Acl(Box::new(Versioned { value, created: self.index, modified: self.index }))
     }
 
     fn add_servers_to(&self, imported: &mut Vec<SnapshotRecord>) {
@@ -60,10 +110,30 @@ impl State {
 }
 
 impl super::AclTable {
+    /// Returns whether an object belongs to Tribune's own setup, so that Consul has no use for it.
+    pub fn is_of_setup(&self, object: &AclObject) -> bool {
+        match object {
+            AclObject::Token(token) => self.host(&token.accessor).is_some() || is_first_management_token(token),
+            AclObject::Policy(policy) => policy.id == UNKNOWN_TOKENS_POLICY,
+            AclObject::Invitation(_) | AclObject::Admission(_) => true,
+            AclObject::Role(_) | AclObject::AuthMethod(_) | AclObject::BindingRule(_) => false,
+        }
+    }
+
+    /// Returns whether `secret` is unknown, and [`UNKNOWN_TOKENS_POLICY`] applies. A former host must still be refused.
+    pub fn ignores_token(&self, secret: &TokenSecret) -> bool {
+        self.policy(&UNKNOWN_TOKENS_POLICY).is_some() && !secret.is_of_host() && self.token_by_secret(secret).is_none()
+    }
+
     /// Returns the accessor of the token with this secret, if it is a management token at `now`.
     pub fn management_accessor(&self, secret: &TokenSecret, now: crate::Timestamp) -> Option<&AclId> {
         let token = self.token_by_secret(secret)?;
         let mut managers = self.management_tokens(now);
         managers.any(|it| matches!(&it.value, AclObject::Token(it) if it == token)).then_some(&token.accessor)
     }
+}
+
+/// Returns whether this is the token in `management.token`, of which the servers have never seen the secret.
+fn is_first_management_token(token: &AclToken) -> bool {
+    token.secret.plaintext().is_none() && token.origin == CredentialOrigin::of_setup()
 }

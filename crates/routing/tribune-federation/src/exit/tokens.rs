@@ -167,6 +167,10 @@ impl WanExit {
             debug!(dc = %to, "dropping the token because ACLs are disabled");
             return Ok(());
         }
+        if state.acl().ignores_token(&secret) && !request.headers.contains_key(VIA_HEADER) {
+            debug!(dc = %to, "dropping the token because unknown ones count as anonymous");
+            return Ok(());
+        }
         // No other datacenter gets the chance to reject it. A relay's own tokens mean nothing at either end.
         let is_relayed = request.headers.contains_key(VIA_HEADER);
         if token.is_none() && may_lag && !is_relayed {

@@ -6,6 +6,7 @@
 mod confirmation;
 #[cfg(test)]
 mod fuzz;
+mod idle_names;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -188,7 +189,7 @@ impl EnrollmentService {
 
     async fn check_ports(&self, request: PortCheckRequest, key: Option<HostPublicKey>) -> PortCheckResponse {
         tribune_clock::agreed_time().map_err(|error| error.to_string())?;
-        if let Err(refusal) = self.check(request.enrollment, key, EnrollmentPort::Rpc) {
+        if let Err(refusal) = self.check(request.enrollment, key, EnrollmentPort::Rpc).await {
             return Ok(Err(refusal));
         }
         // The wait is limited by the lifetime of a connection without a certificate.
@@ -222,7 +223,7 @@ impl EnrollmentService {
     ) -> EnrollmentResponse {
         // The applicant retries, so a caller without a credential is not held here.
         tribune_clock::agreed_time().map_err(|error| error.to_string())?;
-        let enrollment = match self.check(request, key, port) {
+        let enrollment = match self.check(request, key, port).await {
             Ok(enrollment) => enrollment,
             Err(refusal) => return Ok(Err(refusal)),
         };
@@ -253,7 +254,7 @@ impl EnrollmentService {
     }
 
     /// Returns the enrollment to propose, unless this server can already tell that it fails.
-    fn check(
+    async fn check(
         &self,
         request: EnrollmentRequest,
         key: Option<HostPublicKey>,
@@ -261,6 +262,7 @@ impl EnrollmentService {
     ) -> Result<Enrollment, EnrollmentRefusal> {
         let mut enrollment = to_enrollment(request, key, &self.settings.datacenter)?;
         port.check_applicant(&enrollment.applicant)?;
+        Box::pin(self.free_name_in_idle_copy(&enrollment)).await;
         self.replica.state().check_enrollment(&enrollment)?;
 
         let authorities = self.authorities_for(&enrollment.applicant.role()).map_err(EnrollmentRefusal::Invalid)?;

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use tribune_core::acl::{AclId, HostChange};
 use tribune_core::membership::HostAbsences;
-use tribune_core::{Authority, Topic};
+use tribune_core::{Authority, FoldedName, Topic};
 use tribune_raft::{LeaderTerm, Replica};
 
 /// Minimum and maximum time between two rounds.
@@ -16,15 +16,21 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of hosts that one log entry removes, each with its instances.
 const REAPED_HOSTS_MAX: usize = 128;
 
-/// Reaps hosts as the leader of `term`. Never returns.
-pub(crate) async fn reap_hosts(replica: &Replica, term: &LeaderTerm, timeout: Duration) {
+/// Reaps hosts as the leader of `term`, except those that `running` names although the catalog lacks them. Never returns.
+pub(crate) async fn reap_hosts(
+    replica: &Replica,
+    term: &LeaderTerm,
+    timeout: Duration,
+    running: impl Fn() -> Vec<FoldedName>,
+) {
     let started = Instant::now();
     let mut absences = HostAbsences::new(timeout);
     loop {
         sleep(ROUND_PAUSE).await;
-        let servers: Vec<_> = replica.cluster().servers.iter().map(|peer| peer.server.name.folded()).collect();
+        let mut kept: Vec<_> = replica.cluster().servers.iter().map(|peer| peer.server.name.folded()).collect();
+        kept.extend(running());
         let state = replica.state();
-        let mut due = absences.observe(state.view(&Authority::Unrestricted), &servers, started.elapsed());
+        let mut due = absences.observe(state.view(&Authority::Unrestricted), &kept, started.elapsed());
         due.truncate(REAPED_HOSTS_MAX);
         let seen = state.index();
         drop(state);
@@ -33,7 +39,7 @@ pub(crate) async fn reap_hosts(replica: &Replica, term: &LeaderTerm, timeout: Du
             propose_reaping(replica, term, due).await;
             // This ends their timers. A host that is just returning has its node again by the next round, but no passing
             // liveness check yet, and would be reaped over and over.
-            absences.observe(replica.state().view(&Authority::Unrestricted), &servers, started.elapsed());
+            absences.observe(replica.state().view(&Authority::Unrestricted), &kept, started.elapsed());
         } else {
             replica.changed(&Topic::Acl, seen, Instant::now() + ROUND_INTERVAL.min(timeout)).await;
         }
@@ -77,15 +83,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_missing_host_is_reaped_after_the_timeout_unless_it_is_a_raft_server() {
+    async fn a_missing_host_is_reaped_after_the_timeout_unless_it_is_a_raft_server_or_runs() {
         let leader = LoneLeader::start().await;
         enroll(&leader, 1).await;
         enroll(&leader, 2).await;
-        while_running(reap_hosts(&leader.replica, &leader.term, ABSENCE_TIMEOUT), async {
+        enroll(&leader, 3).await;
+        let running = || vec![FoldedName::new("n3")];
+        while_running(reap_hosts(&leader.replica, &leader.term, ABSENCE_TIMEOUT, running), async {
             sleep(ABSENCE_TIMEOUT).await;
             assert!(!is_absent(&leader, "n2"));
             eventually("the host is reaped", || is_absent(&leader, "n2")).await;
-            assert!(!is_absent(&leader, "n1"));
+            assert!(!is_absent(&leader, "n1") && !is_absent(&leader, "n3"));
         })
         .await;
         leader.stop().await;

@@ -8,10 +8,12 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
 use tribune_agent::config::settings::Settings;
+use tribune_api::diagnosis::is_alive;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
-use tribune_client::{AgentAddress, Client, Config, catalog, federation, health};
+use tribune_client::{AgentAddress, Client, Config, agent, catalog, federation, health, operator, takeover};
 use tribune_core::DatacenterName;
+use tribune_core::takeover::ActiveRegistry;
 
 use super::{SETUP_POLL_INTERVAL, SETUP_TIMEOUT};
 
@@ -80,6 +82,11 @@ async fn check_link(client: &Client, inviter: &DatacenterName) -> anyhow::Result
 
 async fn check_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let name = settings.identity.name.as_str();
+    if settings.takeover.agent.is_some()
+        && client.query(&takeover::route()).await?.value.registry == ActiveRegistry::Consul
+    {
+        return check_idle_membership(client, settings).await;
+    }
     let checks = client.query(&health::node(name)).await?.value;
     let is_alive = checks.iter().any(|check| check.check_id == LIVENESS_CHECK && check.status == "passing");
     ensure!(is_alive, "the leader does not see it in gossip");
@@ -87,5 +94,19 @@ async fn check_membership(client: &Client, settings: &Settings) -> anyhow::Resul
     let entry = client.query(&catalog::node(name)).await?.value.context("it is not in the catalog")?;
     let address = entry.node.address;
     ensure!(address == settings.network.advertise.to_string(), "the catalog still has the address {address}");
+    Ok(())
+}
+
+/// While Consul is in charge, the catalog is Consul's, so only Raft and gossip tell of Tribune's members.
+async fn check_idle_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let name = settings.identity.name.as_str();
+    let report = client.query(&operator::autopilot_state()).await?.value;
+    let leader = report.servers.get(&report.leader).context("the leader has not checked the servers yet")?;
+    let is_in_raft = report.servers.values().any(|server| server.name == name);
+    ensure!(is_in_raft || !settings.cluster.is_server(), "the leader has not added it to the servers");
+
+    let members = client.query(&agent::members()).await?.value;
+    let sees_leader = members.iter().any(|member| member.name == leader.name && is_alive(member));
+    ensure!(sees_leader, "it does not see the leader in gossip");
     Ok(())
 }

@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 use tribune_api::agent::AgentFacts;
-use tribune_api::diagnosis::{AclCopy, ClusterStatus, QueryFailure, StatusQuery, StatusResponses, StatusSource};
+use tribune_api::diagnosis::{
+    AclCopy, ClusterStatus, IdleTribuneStatus, QueryFailure, StatusQuery, StatusResponses, StatusSource,
+};
 use tribune_api::takeover::TakeoverRoute;
 use tribune_client::{ApiQuery, Client, Error, agent, operator, status, takeover};
 
@@ -39,6 +42,9 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
     if route_only.is_proxied() {
         route_only.has_leader = takeover.is_some_and(|route| !route.paused)
             && fetch(client, status::leader(), datacenter).await.is_ok_and(|address| !address.is_empty());
+        if datacenter.is_none() && takeover.is_some_and(|route| !route.paused) {
+            route_only.idle_tribune = Box::pin(query_idle_tribune(client)).await?;
+        }
         return Ok(route_only);
     }
 
@@ -69,6 +75,19 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
     let responses = Box::pin(known.collect(&source)).await;
     let takeover = if remote.is_none() { takeover } else { None };
     Ok(ClusterStatus { takeover, ..responses.into() })
+}
+
+/// Describes Tribune's own cluster while Consul is in charge. Returns `None` unless the caller is root on an enrolled
+/// host, because Consul answers all others.
+async fn query_idle_tribune(client: &Client) -> anyhow::Result<Option<IdleTribuneStatus>> {
+    let own = fetch(client, agent::info(), None).await;
+    let Some(facts) = own.ok().and_then(|own| AgentFacts::from_stats(&own.stats)) else { return Ok(None) };
+    if let Some(reason) = facts.lost_enrollment {
+        anyhow::bail!("Error: {reason}.");
+    }
+    let members = fetch(client, agent::members(), None).await.context("Error querying the members")?;
+    let autopilot = fetch(client, operator::autopilot_state(), None).await;
+    Ok(Some(IdleTribuneStatus::of(&members, autopilot.map_err(|failure| failure.reason))))
 }
 
 /// Returns the agent's route if it takes part in a takeover that is not finished.

@@ -63,14 +63,14 @@ impl ReportStyle {
 /// Prefix that marks a problem without relying on color.
 const MARK: &str = "! ";
 
+const ANONYMOUS_ALLOWED: &str = "Anonymous requests are allowed. To close that, give the applications tokens \
+    (`tribune acl status` shows what they need). Then, on each host, delete /etc/tribune.d/open-acls.hcl or whatever \
+    else sets acl.default_policy, and restart the agent.";
+
 /// Renders the full report.
 pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
     if status.is_proxied() {
-        return match problems.first() {
-            Some(problem) => format!("{}\n", paragraph(MARK, &problem.to_string(), style)),
-            None => "Takeover: Consul is in charge, and this agent proxies to it.\nNext: tribune takeover check\n"
-                .to_owned(),
-        };
+        return proxy_lines(status, problems, style);
     }
 
     let mut text = verdict_line(status, problems, now, style);
@@ -79,6 +79,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     text.push_str(&datacenter_lines(status, now, style));
     text.push_str(&stored_data_lines(status, now, style));
     text.push_str(&enrollment_lines(status));
+    text.push_str(&anonymous_lines(status, style));
     text.push_str(&takeover_lines(status));
     text.push_str(&alert_line(status));
     text.push_str(&protocol_lines(status, style));
@@ -179,6 +180,33 @@ fn enrollment_lines(status: &ClusterStatus) -> String {
         text.push_str(&format!("\n  Open invitations: {count}. To see them: {sudo}tribune invite list\n"));
     }
     text
+}
+
+/// Renders what is known while the agent passes requests to Consul, or holds them.
+fn proxy_lines(status: &ClusterStatus, problems: &[Problem], style: ReportStyle) -> String {
+    let mut text = String::new();
+    if problems.is_empty() {
+        text.push_str("Takeover: Consul is in charge, and this agent proxies to it.\n");
+    }
+    for problem in problems {
+        text.push_str(&format!("{}\n", paragraph(MARK, &problem.to_string(), style)));
+    }
+    if let Some(idle) = &status.idle_tribune {
+        text.push_str(&format!("Running agents of Tribune: {}\n", idle.live_agents));
+        for (label, names) in [("Voters", &idle.voters), ("Servers without a vote", &idle.non_voters)] {
+            if !names.is_empty() {
+                text.push_str(&format!("{}\n", paragraph("", &format!("{label}: {}", names.join(", ")), style)));
+            }
+        }
+    }
+    if problems.is_empty() {
+        text.push_str("Next: tribune takeover check\n");
+    }
+    text
+}
+
+fn anonymous_lines(status: &ClusterStatus, style: ReportStyle) -> String {
+    if status.allows_anonymous { format!("\n{}\n", paragraph("  ", ANONYMOUS_ALLOWED, style)) } else { String::new() }
 }
 
 fn takeover_lines(status: &ClusterStatus) -> String {
@@ -499,6 +527,8 @@ mod tests {
             stalled_nodes: Vec::new(),
             failing_handbacks: Vec::new(),
             unmonitored_nodes: Vec::new(),
+            idle_tribune: None,
+            allows_anonymous: false,
             exhausted_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),
