@@ -143,7 +143,7 @@ impl ServerAgent {
 
         let agent_ca = settings.tls.trust.issues_certificates().then(|| match &security.builtin_ca {
             Some(builtin) => Ok(AgentCaStore::builtin(builtin.published.clone())),
-            None => AgentCaStore::open(settings.data_dir.as_ref(), settings.takeover.agent.is_some()),
+            None => AgentCaStore::open(settings.data_dir.as_ref()),
         });
         let agent_ca = agent_ca.transpose()?.map(Arc::new);
         tribune_clock::require_agreement();

@@ -18,8 +18,8 @@ use tribune_http::{CONFIGURED_BYTES_MAX, REQUEST_BYTES_MAX, ReceivedEvents};
 use tribune_local::{LocalAgent, SyncToken};
 use tribune_net::NodeEndpoint;
 use tribune_takeover::{
-    AgentCaImporter, ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig,
-    TakeoverCoordinator, TakeoverHost, TakeoverMember, TakeoverParticipant,
+    ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig, TakeoverCoordinator,
+    TakeoverHost, TakeoverMember, TakeoverParticipant,
 };
 
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -126,7 +126,7 @@ impl TakeoverParts {
             let role = parts.role.clone();
             let tagged = parts.lan_pool.clone();
             let config = CoordinatorConfig {
-                agent_ca: ca_store.map(|store| store as Arc<dyn AgentCaImporter>),
+                has_own_https_issuer: Box::new(move || ca_store.as_ref().is_some_and(|store| !store.has_imported_ca())),
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),

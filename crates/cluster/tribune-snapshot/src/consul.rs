@@ -25,13 +25,11 @@ mod patch;
 mod refresh;
 
 mod agent_files;
-mod connect_ca;
 
 pub use agent_files::{
     ConsulAgentFile, SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json,
     service_definition,
 };
-pub use connect_ca::ConnectCa;
 pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
 pub use import::{ConsulAclLists, ConsulOrigin, ConvertedAcls, state_from_instances, state_from_node};

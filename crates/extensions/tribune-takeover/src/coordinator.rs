@@ -2,7 +2,6 @@
 //!
 //! Jobs are not replicated. A leader that finds a pause without a job ends it, in favor of the registry in charge.
 
-mod agent_ca;
 mod attempt;
 mod callers;
 mod coverage;
@@ -41,7 +40,6 @@ use crate::consul_api::ConsulApi;
 use crate::datacenters::ConsulDatacenters;
 use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
-pub use agent_ca::AgentCaImporter;
 use attempt::TakeoverAttempt;
 use callers::NameReservations;
 use refresh::ConsulRefresher;
@@ -80,8 +78,8 @@ pub struct CoordinatorConfig {
     pub agent_secret: Box<dyn Fn() -> TokenSecret + Send + Sync>,
     /// Resolves Tribune's tokens.
     pub authorizer: Arc<dyn Authorizer>,
-    /// `None` unless this server has `auto_encrypt.allow_tls`.
-    pub agent_ca: Option<Arc<dyn AgentCaImporter>>,
+    /// Returns whether client agents with `auto_encrypt` get their HTTPS certificates from a CA other than Consul's.
+    pub has_own_https_issuer: Box<dyn Fn() -> bool + Send + Sync>,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
     /// Returns the names of the other datacenters that this server reaches through Tribune's federation.

@@ -36,7 +36,7 @@ mod proxy;
 mod coordinator;
 
 pub use consul_api::{ConsulApi, ConsulEndpoint};
-pub use coordinator::{AgentCaImporter, CoordinatorConfig, TakeoverCoordinator};
+pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
 pub use data_dir::{encode_registrations, read_registrations};
 pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkReadiness};
 pub use idle_copy::IdleCopyGuard;

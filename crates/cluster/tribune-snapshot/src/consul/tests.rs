@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 use tribune_api::config_entry::ConfigEntryDocument;
 use tribune_api::conversion_report::ConversionReport;
-use tribune_core::acl::{AclChange, AclId, AclObject, EnrolledHost, Invitation, InvitedRole, SecretHash, TokenSecret};
+use tribune_core::acl::{
+    AclChange, AclId, AclObject, EnrolledHost, HostChange, HostCredential, Invitation, InvitedRole, SecretHash,
+    TokenSecret,
+};
 use tribune_core::config_entry::ConfigChange;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
@@ -51,6 +54,9 @@ fn summary(report: &ConversionReport) -> Vec<String> {
 fn entry(state: &State, key: &str) -> KvEntry {
     state.view(&Authority::unrestricted()).kv_entry(&KvKey::new(key).unwrap()).unwrap().value.clone()
 }
+
+/// The record type that has the key of Consul's own CA.
+const CA_PROVIDER_STATE: u8 = 14;
 
 #[test]
 fn every_record_of_consul_is_imported_or_reported() {
@@ -111,8 +117,20 @@ fn check_round_trip(archive: &[u8]) {
         data.map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>()
     };
     assert_eq!(records(&again), records(&state));
-    let signing_key = |archive: &[u8]| ConnectCa::read(archive).unwrap().map(|ca| ca.key);
-    assert_eq!(signing_key(&export.archive), signing_key(archive));
+    let ca_keys = |archive: &[u8]| {
+        let mut encoded = Vec::new();
+        crate::read::read_files(archive, &mut |records| {
+            stream::read_records(records, &mut |record| {
+                if record.record_type == CA_PROVIDER_STATE {
+                    encoded.push(record.encoded.to_vec());
+                }
+                Ok(())
+            })
+        })
+        .unwrap();
+        encoded
+    };
+    assert_eq!(ca_keys(&export.archive), ca_keys(archive));
 
     let mut expected = summary(&report);
     expected.retain(|row| !row.contains("Consul servers"));
@@ -394,7 +412,7 @@ fn an_export_can_omit_the_marker() {
 }
 
 #[test]
-fn an_export_reports_invitations_and_hashed_tokens() {
+fn an_export_loses_hashed_tokens_but_no_host_or_invitation() {
     let secret = SecretHash::of(&TokenSecret::new("s3cret"));
     let node = tribune_core::NodeName::new("web-1").unwrap();
     let key = tribune_core::acl::HostPublicKey(vec![1]);
@@ -425,9 +443,14 @@ fn an_export_reports_invitations_and_hashed_tokens() {
         state.apply(Index(index), &Command::Acl(Box::new(AclChange::Put { object, is_new: true })));
     }
 
+    let credential = HostCredential { key: host.key, token: SecretHash::of(&TokenSecret::new("host")) };
+    let datacenter = DatacenterName::new("dc1").unwrap();
+    let enrollment = HostChange::AddFirstServer { node: host.node, datacenter, credential, now: Timestamp(0) };
+    state.apply(Index(3), &enrollment.into());
+
     let report = export_archive(&state, "dc1", &ForeignRecords::default(), Timestamp(0)).unwrap().report;
     let losses: Vec<_> = report.losses().map(|row| (row.kind.as_str(), row.count)).collect();
-    assert_eq!(losses, [("ACL tokens", 1), ("Invitations", 1)]);
+    assert_eq!(losses, [("ACL tokens", 1)]);
 }
 
 #[test]
@@ -476,19 +499,4 @@ fn an_export_raises_the_indexes_of_newer_versions_but_no_counter() {
         assert_eq!(indexes[name], export.index, "{name}");
     }
     assert_eq!(counters.map(|name| indexes[name]), [7, 7]);
-}
-
-#[test]
-fn the_connect_ca_has_the_key_for_the_active_root() {
-    let key_with = |root: &str, intermediate: &str| {
-        let archive = from_json(&[
-            (13, json!({"Active": true, "RootCert": "new", "IntermediateCerts": ["cross", "secondary"]})),
-            (13, json!({"Active": false, "RootCert": "old"})),
-            (14, json!({"RootCert": root, "IntermediateCert": intermediate, "PrivateKey": "key"})),
-        ]);
-        ConnectCa::read(archive.as_slice()).unwrap().map(|ca| [ca.root, ca.signer, ca.key].join(" "))
-    };
-    assert_eq!(key_with("new", "").unwrap(), "new new key");
-    assert_eq!(key_with("new", "secondary").unwrap(), "new secondary key");
-    assert_eq!(key_with("old", ""), None);
 }

@@ -111,6 +111,14 @@ pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<Tak
     Some(finding(severity, format!("acl.default_policy is {theirs} in Consul, but {own} in Tribune.")))
 }
 
+/// Warns that servers with `auto_encrypt.allow_tls` do not sign with Consul's CA.
+pub(super) fn of_https_issuer() -> TakeoverFinding {
+    let text = "Client agents with auto_encrypt serve HTTPS with a CA of Tribune's, not with Consul's. Give their \
+                clients the root of /v1/connect/ca/roots after the switch, or set tls.https.cert_file and key_file on \
+                those agents.";
+    finding(Warning(TakeoverRisk::HttpsIssuer), text)
+}
+
 /// Notes a version of Consul, from `/v1/agent/self`, that may be older or newer than any that was tested.
 pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
     let version = agent["Config"]["Version"].as_str().unwrap_or_default();

@@ -89,7 +89,7 @@ impl TakeoverAttempt<'_> {
         compute(move || ConsulCopy::read(&archive)).await
     }
 
-    /// Takes a snapshot, and notes what stands against importing it. Only the CA is imported at once.
+    /// Takes a snapshot, and notes what stands against importing it.
     async fn examine_consul(&self) -> Result<ConsulCopy, String> {
         self.begin_step("Reading a snapshot of Consul");
         let started = Instant::now();
@@ -144,7 +144,7 @@ impl TakeoverAttempt<'_> {
         let reachable: Vec<_> = linked.chain(config.consul_datacenters.iter().cloned()).collect();
         self.note(findings::of_federation(&others, &reachable, &copy.records));
         self.note(findings::of_local_tokens(&others, &archived));
-        Box::pin(self.import_agent_ca(&copy)).await?;
+        self.note((config.has_own_https_issuer)().then(findings::of_https_issuer));
         Box::pin(self.examine_acl_replication(&markers)).await;
         Ok(copy)
     }

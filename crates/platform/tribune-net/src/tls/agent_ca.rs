@@ -56,7 +56,7 @@ pub struct AgentCa {
     pub holders: KeyHolders,
     #[serde(default)]
     predecessors: Vec<CaPredecessor>,
-    /// Set by [`Self::import`].
+    /// Set if version 0.1 has imported it from Consul.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     imported: Option<Box<ImportedChain>>,
     /// Whether it was generated for a copy from `init -restore -rehearse`. The mark is here and not in the state,

@@ -5,24 +5,21 @@
 //! when a majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was
 //! copied, its successor generates another, and the newer one wins.
 //!
-//! In a live migration, the servers import Consul's CA instead. They generate none while Consul is in charge, because
-//! HTTPS clients would not trust it.
+//! Version 0.1 imported Consul's CA in a live migration. Such a CA prevails over a generated one until it expires.
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use tribune_core::takeover::ActiveRegistry;
 use tribune_net::{AgentCa, NodeTransport as _};
 use tribune_raft::ServerInfo;
 use tribune_rpc::NodeCall;
-use tribune_takeover::AgentCaImporter;
 
 use crate::data_dir::{CA_FILE, read_ca_file, write_atomically};
 use crate::local_server::LocalServer;
@@ -46,21 +43,16 @@ pub(crate) struct AgentCaStore {
     stored: Mutex<Option<AgentCa>>,
     active: watch::Sender<Option<AgentCa>>,
     pub(crate) is_builtin: bool,
-    /// Whether this server stands in front of a Consul agent.
-    is_migrating: bool,
-    /// An imported CA, which competes with those of the servers in the next comparison.
-    offered: Mutex<Option<AgentCa>>,
-    offer_added: Notify,
 }
 
 impl AgentCaStore {
     /// Reads the CA from a data directory. Fails if the file is damaged.
-    pub(crate) fn open(data_dir: Option<&PathBuf>, is_migrating: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(data_dir: Option<&PathBuf>) -> anyhow::Result<Self> {
         let stored = data_dir.map(|data_dir| read_ca_file(data_dir)).transpose();
         let stored =
             stored.map_err(|error| anyhow!("{error:#}; remove it, and the CA is copied from another server"))?;
         let file = data_dir.map(|data_dir| data_dir.join(CA_FILE));
-        Ok(Self { file, stored: Mutex::new(stored.flatten()), is_migrating, ..Self::default() })
+        Ok(Self { file, stored: Mutex::new(stored.flatten()), ..Self::default() })
     }
 
     /// Creates the store of the built-in CA, which only publishes it. See `rotation.rs`.
@@ -93,8 +85,13 @@ impl AgentCaStore {
             if let Some(end) = self.imported_ca_end() {
                 server.announce_tag(IMPORTED_CA_END_TAG, Some(end.to_string())).await;
             }
-            let _elapsed = timeout(pause, self.offer_added.notified()).await;
+            sleep(pause).await;
         }
+    }
+
+    /// Returns whether this server has a CA that was imported from Consul.
+    pub(crate) fn has_imported_ca(&self) -> bool {
+        self.imported_ca_end().is_some()
     }
 
     fn imported_ca_end(&self) -> Option<u64> {
@@ -113,12 +110,10 @@ impl AgentCaStore {
         let is_majority = |other_votes: usize| other_votes + own_votes > voters.len() / 2;
 
         let stored = self.stored();
-        let offered = self.offered.lock().take();
-        let awaits_import = self.is_migrating && server.replica.takeover().registry == ActiveRegistry::Consul;
-        let known = responses.iter().flatten().chain(&stored).chain(&offered);
+        let known = responses.iter().flatten().chain(&stored);
         let newest = match known.max_by_key(|ca| (ca.import_index(), ca.validity().ok(), &ca.id)) {
             Some(newest) => newest.clone(),
-            None if cluster.is_leader && !awaits_import && is_majority(responses.len()) => {
+            None if cluster.is_leader && is_majority(responses.len()) => {
                 AgentCa::generate(uuid::Uuid::new_v4().to_string())?
             }
             None => return Ok(false),
@@ -150,20 +145,6 @@ impl AgentCaStore {
     }
 }
 
-impl AgentCaImporter for AgentCaStore {
-    fn import(&self, ca: AgentCa) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let is_imported = |known: &Option<AgentCa>| known.as_ref().is_some_and(|known| known.has_same_signer(&ca));
-            if !is_imported(&self.stored()) {
-                *self.offered.lock() = Some(ca.clone());
-                self.offer_added.notify_one();
-            }
-            // `self` owns the sender, so the channel cannot close.
-            let _is_closed = self.active().wait_for(is_imported).await.is_err();
-        })
-    }
-}
-
 /// Returns the CA of another server, `Some(None)` if it has none, and `None` if that is unknown.
 async fn fetch_ca(server: &LocalServer, other: &ServerInfo) -> Option<Option<AgentCa>> {
     let to = server.current_endpoint(other);
@@ -176,7 +157,6 @@ async fn fetch_ca(server: &LocalServer, other: &ServerInfo) -> Option<Option<Age
 mod tests {
     use std::sync::Arc;
 
-    use tokio::time::sleep;
     use tribune_net::NodeClient;
 
     use super::*;
@@ -208,29 +188,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut ids = Vec::new();
         for _ in 0..2 {
-            let store = AgentCaStore::open(Some(&dir.path().to_owned()), false).unwrap();
+            let store = AgentCaStore::open(Some(&dir.path().to_owned())).unwrap();
             while_running(store.run(&server), eventually("a CA is active", || active_id(&store).is_some())).await;
             ids.push(active_id(&store));
         }
         assert_eq!(ids[0], ids[1]);
-        leader.stop().await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_migrating_leader_waits_for_the_imported_ca() {
-        let leader = LoneLeader::start().await;
-        let mut lan = TestLan::default();
-        let server = local_server(&leader, &mut lan).await;
-        let store = AgentCaStore::open(None, true).unwrap();
-        while_running(store.run(&server), async {
-            sleep(UNSETTLED_INTERVAL * 4).await;
-            assert!(store.stored().is_none());
-
-            let imported = AgentCa::generate(uuid::Uuid::new_v4().to_string()).unwrap();
-            timeout(SETTLED_INTERVAL, store.import(imported.clone())).await.unwrap();
-            assert_eq!(active_id(&store).as_ref(), Some(&imported.id));
-        })
-        .await;
         leader.stop().await;
     }
 }

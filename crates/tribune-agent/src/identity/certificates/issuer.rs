@@ -34,8 +34,6 @@ use crate::identity::hosts::refused_hosts::RefusedHosts;
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
-const CA_NOT_IMPORTED: &str = "Consul's CA has not been imported yet: run `tribune takeover check`";
-
 /// Returns the current servers of the federation.
 pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Sync>;
 
@@ -178,8 +176,7 @@ impl CertificateIssuer {
         }
 
         let Some(ca) = self.ca_store.active().borrow().clone() else {
-            let reason = if self.consul_proxy().is_some() { CA_NOT_IMPORTED } else { tribune_http::AGENT_CA_PENDING };
-            return Err((StatusCode::SERVICE_UNAVAILABLE, reason.to_owned()));
+            return Err((StatusCode::SERVICE_UNAVAILABLE, tribune_http::AGENT_CA_PENDING.to_owned()));
         };
         let policy = CertificateNamePolicy {
             datacenter: self.settings.datacenter.clone(),

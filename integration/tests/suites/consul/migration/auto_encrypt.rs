@@ -18,16 +18,26 @@ fn relaunch(tribune: &mut TestCluster, host: usize, configuration: &Value) {
 
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
-fn auto_encrypt_keeps_its_root_and_obeys_the_registry_in_charge() {
+fn auto_encrypt_obeys_the_registry_in_charge_and_keeps_an_imported_ca() {
     let site = Site::start_with(1, ClientCertificate::AutoEncrypt);
-    let read_root = |api: Api| api.get("/v1/connect/ca/roots")["Roots"][0]["RootCert"].as_str().unwrap().to_owned();
-    let consul_root = read_root(site.consul_api(SERVER));
-    let root_file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(root_file.path(), &consul_root).unwrap();
-
     let port = free_port().unwrap();
     let mut tribune = site.start_proxies(&json!({"ports": {"https": port}}));
     let root = Api(tribune.http(SERVER), ROOT);
+    assert!(root.cli(&["takeover", "check"]).unwrap_err().contains("-accept=https-issuer"));
+
+    // The file as version 0.1 has left it after an import.
+    let file = tribune.node(SERVER).data_dir().join("auto-encrypt-ca.json");
+    eventually("the CA is generated", LIMIT, || Ok(file.exists())).unwrap();
+    let mut stored: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    stored["imported"] = json!({"index": 1, "signer": stored["certificate"], "intermediates": []});
+    std::fs::write(&file, stored.to_string()).unwrap();
+    relaunch(&mut tribune, SERVER, &json!({}));
+    eventually("the check", LIMIT, || Ok(root.cli(&["takeover", "check"]).is_ok())).unwrap();
+
+    let read_root = |api: Api| api.get("/v1/connect/ca/roots")["Roots"][0]["RootCert"].as_str().unwrap().to_owned();
+    let imported_root = stored["certificate"].as_str().unwrap();
+    let root_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(root_file.path(), imported_root).unwrap();
     let address = format!("-http-addr=https://{}:{port}", tribune.http(CLIENT).ip());
     let ca_file = format!("-ca-file={}", root_file.path().display());
     let wait_for_https = |phase: &str| {
@@ -39,9 +49,8 @@ fn auto_encrypt_keeps_its_root_and_obeys_the_registry_in_charge() {
     let agent_token = json!({"Policies": [{"Name": "agent"}, {"Name": "discovery"}]});
     let revoked = root.put("/v1/acl/token", &agent_token);
     root.cli(&["takeover", "run"]).unwrap();
-    assert_eq!(read_root(root), consul_root);
+    assert_eq!(read_root(root), imported_root);
     root.cli(&["takeover", "undo"]).unwrap();
-    assert_eq!(read_root(root), consul_root);
 
     // Only the idle copy still has this token.
     let consul_agent = Api(site.consul.http(CLIENT), "recovery");

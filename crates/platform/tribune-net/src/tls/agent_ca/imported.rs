@@ -1,4 +1,4 @@
-//! A CA that another product has created. It may sign with an intermediate certificate, which cannot be renewed here.
+//! A CA that version 0.1 has imported from Consul. It may sign with an intermediate certificate, which cannot be renewed.
 
 use std::time::SystemTime;
 
@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use x509_parser::pem::parse_x509_pem;
 
 use super::AgentCa;
-use crate::tls::ca::{AuthorityError, CertificateAndKey};
 use crate::tls::ca_history::PREDECESSORS_MAX;
 use crate::tls::identity;
 
@@ -21,32 +20,9 @@ pub(super) struct ImportedChain {
 }
 
 impl AgentCa {
-    /// Creates a CA that signs with `signer`, which is `root` or is linked to it by `intermediates`, oldest first.
-    /// Of two imports, the one with the higher `index` prevails. Fails unless the CA is usable.
-    pub fn import(
-        id: String,
-        index: u64,
-        root: String,
-        intermediates: Vec<String>,
-        signer: CertificateAndKey,
-    ) -> Result<Self, AuthorityError> {
-        let mut ca = Self::new(id, CertificateAndKey { certificate: root, key: signer.key });
-        ca.imported = Some(Box::new(ImportedChain { index, signer: signer.certificate, intermediates }));
-        ca.validity()?;
-        if !ca.is_usable() {
-            return Err(AuthorityError::Ca("it is about to expire".to_owned()));
-        }
-        Ok(ca)
-    }
-
-    /// Returns the index that was given to [`Self::import`], or `None` for a generated CA.
+    /// Returns the index of Consul's snapshot that had this CA, or `None` for a generated one. The higher index prevails.
     pub fn import_index(&self) -> Option<u64> {
         self.imported.as_ref().map(|chain| chain.index)
-    }
-
-    /// Returns whether both CAs sign with the same certificate and key.
-    pub fn has_same_signer(&self, other: &Self) -> bool {
-        self.pem() == other.pem()
     }
 }
 
@@ -81,22 +57,24 @@ mod tests {
 
     use super::*;
     use crate::AgentKey;
-    use crate::tls::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
+    use crate::tls::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 
-    /// Imports an intermediate of `root` that lasts `days`. Like Consul's, it has no subject.
-    fn import_intermediate(root: &AgentCa, days: u32) -> Result<AgentCa, AuthorityError> {
-        let key = ca::fresh_key()?;
-        let mut params = ca::authority_params(&CaRequest { days, ..CaRequest::default() }, &key)?;
+    /// Returns a CA that signs with an intermediate of `root` that lasts `days`. Like Consul's, it has no subject.
+    fn with_intermediate(root: &AgentCa, days: u32) -> AgentCa {
+        let key = ca::fresh_key().unwrap();
+        let mut params = ca::authority_params(&CaRequest { days, ..CaRequest::default() }, &key).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        let certificate = params.signed_by(&key, &ca::issuer(&root.pem())?).unwrap().pem();
-        let signer = CertificateAndKey { certificate: certificate.clone(), key: key.serialize_pem() };
-        AgentCa::import(root.id.clone(), 1, root.certificate.clone(), vec![certificate], signer)
+        let signer = params.signed_by(&key, &ca::issuer(&root.pem()).unwrap()).unwrap().pem();
+        let stored = CertificateAndKey { certificate: root.certificate.clone(), key: key.serialize_pem() };
+        let mut ca = AgentCa::new(root.id.clone(), stored);
+        ca.imported = Some(Box::new(ImportedChain { index: 1, intermediates: vec![signer.clone()], signer }));
+        ca
     }
 
     #[test]
     fn the_original_root_verifies_certificates_of_an_imported_intermediate() {
         let root = AgentCa::generate("a".to_owned()).unwrap();
-        let imported = import_intermediate(&root, 365).unwrap();
+        let imported = with_intermediate(&root, 365);
         assert_eq!(imported.certificate, root.certificate);
         assert!(imported.usable_until().unwrap() < root.usable_until().unwrap());
 
@@ -111,8 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn an_intermediate_that_is_about_to_expire_is_not_imported() {
+    fn an_intermediate_that_is_about_to_expire_is_not_used() {
         let root = AgentCa::generate("a".to_owned()).unwrap();
-        assert!(import_intermediate(&root, 7).unwrap_err().to_string().contains("about to expire"));
+        assert!(!with_intermediate(&root, 7).is_usable());
     }
 }
