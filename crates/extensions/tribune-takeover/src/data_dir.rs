@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
 use tribune_core::Timestamp;
+use tribune_core::acl::TokenSecret;
 use tribune_local::{ImportedRegistrations, ImportedTtlResult};
 use tribune_snapshot::consul::{ConsulAgentFile, SavedCheck, SavedService, SavedTtlResult};
 
@@ -48,12 +49,14 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
 
 /// Returns the files from which the Consul agent of `node` loads these registrations when it starts.
 pub fn encode_registrations(registrations: ImportedRegistrations, node: &str) -> Vec<ConsulAgentFile> {
+    // Root may have registered something through the operator socket, whose secret is not for Consul.
+    let for_consul = |token: Option<TokenSecret>| token.filter(|secret| !secret.is_of_host());
     let mut files = Vec::new();
     for (instance, token) in registrations.services {
-        files.push(SavedService { instance, token }.encode());
+        files.push(SavedService { instance, token: for_consul(token) }.encode());
     }
     for (spec, token) in registrations.checks {
-        files.push(SavedCheck { spec, token }.encode(node));
+        files.push(SavedCheck { spec, token: for_consul(token) }.encode(node));
     }
     for ImportedTtlResult { id, status, output, expires } in registrations.ttl_results {
         files.push(SavedTtlResult { id, status, output, expires }.encode());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 use tribune_api::acl::{SiteUsage, StrandedInstance, TokenDependent, UsageQuery};
-use tribune_core::acl::{AclToken, HeldToken, TokenSecret};
+use tribune_core::acl::{AclToken, DefaultPolicy, HeldToken, TokenSecret, UNKNOWN_TOKENS_POLICY};
 use tribune_core::federation::{DatacenterTrust, FederationStatus, LinkState};
 use tribune_core::state::NodeView;
 use tribune_core::{Authority, DatacenterName, State, Timestamp};
@@ -63,10 +63,12 @@ impl TokenUsage {
     fn find_stranded(&self) -> Vec<StrandedInstance> {
         let state = self.server.replica.state();
         let now = now();
+        let ignores_unknown = self.authorizer.default_policy() == Some(DefaultPolicy::Allow)
+            && state.acl().policy(&UNKNOWN_TOKENS_POLICY).is_some();
         let mut stranded = Vec::new();
         let record = self.record.lock();
         for (node, held) in held_tokens(&record, &state) {
-            if state.acl().token_by_hash(&held.secret).is_some_and(|token| token.is_valid(now)) {
+            if state.acl().token_by_hash(&held.secret).map_or(ignores_unknown, |token| token.is_valid(now)) {
                 continue;
             }
             for instance in held.instances.iter().filter_map(|id| node.instance(id)) {

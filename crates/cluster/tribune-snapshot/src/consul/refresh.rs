@@ -346,6 +346,9 @@ fn api_body(record: &ConsulValue<'_>) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::acl::{HostChange, HostCredential, HostPublicKey, SecretHash, TokenSecret};
+    use tribune_core::{DatacenterName, Index, NodeName};
+
     use super::super::record_type::{KEY, POLICY, QUERY, REGISTRATION, SESSION, TOKEN};
     use super::super::tests::{from_json, import};
     use super::*;
@@ -400,6 +403,17 @@ mod tests {
 
         let secondary = ConsulRefresh { is_primary: false, ..primary() };
         assert!(secondary.repair(&linked(A, "p"), &state(&[]), NOW).is_empty());
+    }
+
+    #[test]
+    fn the_token_of_a_host_is_neither_created_nor_deleted() {
+        let credential = HostCredential { key: HostPublicKey(vec![1]), token: SecretHash::of(&TokenSecret::new("s")) };
+        let node = NodeName::new("n").unwrap();
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let mut enrolled = State::default();
+        enrolled.apply(Index(1), &HostChange::AddFirstServer { node, datacenter, credential, now: NOW }.into());
+        assert!(primary().advance(&State::default(), &enrolled, NOW).unwrap().is_empty());
+        assert!(primary().advance(&enrolled, &State::default(), NOW).unwrap().is_empty());
     }
 
     #[test]

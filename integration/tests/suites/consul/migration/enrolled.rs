@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tribune_api::invitation::InvitationCode;
 use tribune_integration::agent::contains;
 use tribune_integration::machine::{MANAGEMENT_FILE, Machine, has_text, succeeded, tribune};
-use tribune_integration::step::{step, wait};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{ClusterSettings, NodeLocation, TestCluster, long_election_timeout};
 
 use crate::consul::lab::{APP, ROOT, Site, consul, has_length};
@@ -220,6 +220,11 @@ fn a_site_without_acls_stays_open_until_it_is_closed() {
     step("register", || application.ok("PUT", "/v1/agent/service/register", &json!({"Name": "db", "Port": 1})));
     wait("it is synced", || client.agent().resolves("db.service", &[&client.address.to_string()]));
     step("unknown tokens manage nothing", || application.fails("GET", "/v1/acl/tokens", 403, "Permission denied"));
+    hold("no instance lacks its token", 3, || {
+        let stranded = server.operator().get("/v1/tribune/stranded")?.json()?;
+        ensure!(has_length(0)(&stranded), "{stranded}");
+        Ok(())
+    });
     wait_for_status(&server, &["Anonymous requests are allowed", "open-acls.hcl"]);
 
     server.stop();
@@ -227,4 +232,12 @@ fn a_site_without_acls_stays_open_until_it_is_closed() {
     server.start();
     server.wait_for_management();
     step("it is closed", || server.with_token("nonsense").fails("GET", "/v1/kv/key", 403, "ACL not found"));
+
+    step("root registers", || server.run_as_root("services register -name=own"));
+    server.stop();
+    let [data, exported] = ["data", "data/exported"].map(|name| server.path(name).display().to_string());
+    step("export", || succeeded(tribune(&format!("takeover export -data-dir={data} -node=n {exported}")).output()?));
+    let mut files = server.files();
+    files.retain(|path, _| path.starts_with(format!("{exported}/services")));
+    assert!(files.len() == 1 && !files.values().any(|content| has_text(content, &server.node_token())));
 }
