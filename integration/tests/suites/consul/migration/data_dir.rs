@@ -59,7 +59,9 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
 
     let mut tribune = site.start_servers_on(&directories, &json!({"restored_node_timeout": "80s"}));
     let root = Api(tribune.http(0), ROOT);
-    Api(root.0, "").wait_for("/v1/status/leader", |leader| leader != "");
+    // A follower knows the leader before it has caught up, and cannot judge a token until then.
+    let is_ready = || root.try_send("GET", "/v1/tribune/ready", "").is_ok_and(|response| response.status == 200);
+    eventually("the server is ready", LIMIT, || Ok(is_ready())).unwrap();
     let restored = root.try_send("PUT", "/v1/snapshot", archive).unwrap();
     assert_eq!(restored.status, 200, "{}", restored.text());
 
