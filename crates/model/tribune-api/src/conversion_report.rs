@@ -15,7 +15,7 @@ const EXAMPLE_CHARS_MAX: usize = 200;
 pub const CONSUL_SERVERS: &str = "Consul servers";
 /// The kind of the lock delays. Skipping them loses no data: they last for seconds.
 pub const LOCK_DELAYS: &str = "Lock delays";
-/// The kind of what `init`, `join` and `invite` create. Skipping it loses no data: only Tribune can use it, and keeps it.
+/// The kind of what `init`, `join` and `invite` create. Skipping it loses no data: only Tribune can use it.
 pub const OWN_CREDENTIALS: &str = "Tribune's credentials";
 /// The kind of the cluster peerings.
 pub const PEERINGS: &str = "Peerings";

@@ -171,8 +171,8 @@ pub enum ResponseFilter {
 
 /// Who serves a route during a migration, while Consul is in charge.
 ///
-/// Tribune's data is then an outdated copy, but its hosts, servers and keys are its own. Only the operator of an enrolled
-/// host may manage them, because that is the one credential that Consul cannot have revoked.
+/// Tribune's data is then an outdated copy, but its hosts, servers and keys are its own. Only the operator of an
+/// enrolled host may manage them, because that is the one credential that Consul cannot have revoked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdleHandling {
     /// Consul serves every caller.

@@ -57,8 +57,8 @@ pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Op
     }
 }
 
-/// Gives a new data directory the identity of the Consul agent whose directory is `source`. An enrolled host has its own
-/// gossip key and agent token, so it takes only the node ID and the tokens for its applications.
+/// Gives a new data directory the identity of the Consul agent whose directory is `source`. An enrolled host has its
+/// own gossip key and agent token, so it takes only the node ID and the tokens for its applications.
 pub(super) fn inherit_identity(source: &Path, target: &Path) -> anyhow::Result<()> {
     if !target.join(HOST_KEY_FILE).exists() {
         return copy_identity(source, target);

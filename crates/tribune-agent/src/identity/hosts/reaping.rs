@@ -16,7 +16,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of hosts that one log entry removes, each with its instances.
 const REAPED_HOSTS_MAX: usize = 128;
 
-/// Reaps hosts as the leader of `term`, except those that `running` names although the catalog lacks them. Never returns.
+/// Reaps hosts as the leader of `term`, except those that `running` names while the catalog is idle. Never returns.
 pub(crate) async fn reap_hosts(
     replica: &Replica,
     term: &LeaderTerm,

@@ -1,4 +1,4 @@
-//! A CA that version 0.1 has imported from Consul. It may sign with an intermediate certificate, which cannot be renewed.
+//! A CA that version 0.1 has imported from Consul. It may sign with an intermediate, which cannot be renewed here.
 
 use std::time::SystemTime;
 
@@ -20,7 +20,7 @@ pub(super) struct ImportedChain {
 }
 
 impl AgentCa {
-    /// Returns the index of Consul's snapshot that had this CA, or `None` for a generated one. The higher index prevails.
+    /// Returns the index of Consul's snapshot that had this CA, or `None` for a generated one. The higher prevails.
     pub fn import_index(&self) -> Option<u64> {
         self.imported.as_ref().map(|chain| chain.index)
     }
