@@ -38,14 +38,9 @@ struct AgentSource<'a> {
 pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> anyhow::Result<ClusterStatus> {
     client.resolve_agents().await;
     let takeover = query_takeover(client).await?;
-    let mut route_only = ClusterStatus { takeover, ..ClusterStatus::default() };
+    let route_only = ClusterStatus { takeover, ..ClusterStatus::default() };
     if route_only.is_proxied() {
-        route_only.has_leader = takeover.is_some_and(|route| !route.paused)
-            && fetch(client, status::leader(), datacenter).await.is_ok_and(|address| !address.is_empty());
-        if datacenter.is_none() && takeover.is_some_and(|route| !route.paused) {
-            route_only.idle_tribune = Box::pin(query_idle_tribune(client)).await?;
-        }
-        return Ok(route_only);
+        return query_proxy(client, datacenter, route_only).await;
     }
 
     let mut own = match client.query(&agent::info()).await {
@@ -75,6 +70,22 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
     let responses = Box::pin(known.collect(&source)).await;
     let takeover = if remote.is_none() { takeover } else { None };
     Ok(ClusterStatus { takeover, ..responses.into() })
+}
+
+/// Completes the status of an agent that passes requests to Consul. One that holds them is not asked.
+async fn query_proxy(
+    client: &Client,
+    datacenter: Option<&str>,
+    mut known: ClusterStatus,
+) -> anyhow::Result<ClusterStatus> {
+    if known.takeover.is_some_and(|route| route.paused) {
+        return Ok(known);
+    }
+    known.has_leader = fetch(client, status::leader(), datacenter).await.is_ok_and(|address| !address.is_empty());
+    if datacenter.is_none() {
+        known.idle_tribune = Box::pin(query_idle_tribune(client)).await?;
+    }
+    Ok(known)
 }
 
 /// Describes Tribune's own cluster while Consul is in charge. Returns `None` unless the caller is root on an enrolled
