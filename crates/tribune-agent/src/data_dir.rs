@@ -21,6 +21,7 @@ use tribune_core::DatacenterName;
 use tribune_net::AgentCa;
 use tribune_os::DEFAULT_MODE;
 
+pub use consul::import_from_consul;
 pub(crate) use consul::locate;
 
 /// The data directory format that this version reads and writes.
@@ -57,6 +58,8 @@ data_entries! {
     pub(crate) GOSSIP_DIR = "serf";
     /// The agent's own services and checks.
     pub(crate) LOCAL_AGENT_DIR = "local";
+    /// The services and checks from `tribune takeover import`, in Consul's format, until the agent's first start.
+    pub(crate) IMPORT_DIR = "import";
     /// The cached services of other datacenters.
     pub(crate) FEDERATION_DIR = "federation";
     /// The record of the hosts that have looked up each service.

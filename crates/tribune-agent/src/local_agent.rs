@@ -1,9 +1,9 @@
 //! Starts the local agent, and imports the registrations of a stopped Consul agent into it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use tracing::{info, warn};
 use tribune_gossip::GossipPool;
 use tribune_local::{LocalAgent, StoreLocation};
@@ -11,7 +11,7 @@ use tribune_os::DEFAULT_MODE;
 
 use crate::acl::token_authority::TokenAuthorities;
 use crate::config::settings::Settings;
-use crate::data_dir::{LOCAL_AGENT_DIR, TAKEOVER_FILE, write_atomically};
+use crate::data_dir::{IMPORT_DIR, LOCAL_AGENT_DIR, TAKEOVER_FILE, write_atomically};
 use crate::role::RunningRole;
 use crate::runtimes::run_on;
 use crate::start_context::StartContext;
@@ -36,46 +36,57 @@ impl StartContext<'_> {
             None => StoreLocation::Memory,
         };
         let settings = self.settings;
-        let imports = needs_consul_import(self.settings);
+        let import_source = find_consul_import(self.settings);
         let config = tribune_local::Config {
             checks: settings.checks,
             logs_alerts: settings.alerts.log,
             probe_credentials: self.probe_credentials.clone(),
             boot_id: Some(boot_id()),
-            starts_suspended: imports || settings.takeover.agent.is_some(),
+            starts_suspended: import_source.is_some() || settings.takeover.agent.is_some(),
             ..tribune_local::Config::new(record, store)
         };
 
         let definitions = settings.definitions.clone();
         let started = LocalAgent::start_with_authorizer(config, catalog, authorities, node_count, definitions);
         let (agent, mut tasks) = run_on(self.request_runtime, Box::pin(started)).await?;
-        if imports {
-            import_consul_registrations(settings, &agent).await?;
+        if let Some(source) = import_source {
+            import_consul_registrations(&source, settings, &agent).await?;
             tasks.resume_sync_after_first_results();
         }
         Ok((agent, tasks))
     }
 }
 
-/// Returns whether the agent starts on the directory of a stopped Consul agent for the first time. A takeover imports
-/// the registrations later.
-fn needs_consul_import(settings: &Settings) -> bool {
-    let is_done = |own: &PathBuf| [IMPORTED_FILE, TAKEOVER_FILE].iter().any(|name| own.join(name).exists());
-    settings.takeover.agent.is_none()
-        && settings.consul_data_dir.is_some()
-        && !settings.data_dir.as_ref().is_none_or(is_done)
+/// Returns the directory with the registrations of a stopped Consul agent, if this agent has yet to import them. A
+/// takeover imports them later.
+fn find_consul_import(settings: &Settings) -> Option<PathBuf> {
+    if settings.takeover.agent.is_some() {
+        return None;
+    }
+    let own = settings.data_dir.as_ref()?;
+    if own.join(IMPORT_DIR).exists() {
+        return Some(own.join(IMPORT_DIR));
+    }
+    let is_done = [IMPORTED_FILE, TAKEOVER_FILE].iter().any(|name| own.join(name).exists());
+    if is_done { None } else { settings.consul_data_dir.clone() }
 }
 
 /// Imports the services and checks that were registered through Consul's API.
-async fn import_consul_registrations(settings: &Settings, agent: &LocalAgent) -> anyhow::Result<()> {
-    let (Some(consul), Some(own)) = (&settings.consul_data_dir, &settings.data_dir) else { return Ok(()) };
+async fn import_consul_registrations(consul: &Path, settings: &Settings, agent: &LocalAgent) -> anyhow::Result<()> {
+    let Some(own) = &settings.data_dir else { return Ok(()) };
     let imported = tribune_takeover::read_registrations(consul).map_err(|reason| anyhow!("data_dir: {reason}"))?;
     let services = imported.services.len();
     let checks = imported.checks.len();
     let in_mesh = imported.services.iter().filter(|(instance, _)| instance.mesh.is_some());
     let in_mesh: Vec<_> = in_mesh.map(|(instance, _)| instance.id.to_string()).collect();
     agent.import_registrations(imported).await?;
-    write_atomically(&own.join(IMPORTED_FILE), "", DEFAULT_MODE)?;
+    if consul == own.join(IMPORT_DIR) {
+        // If it came back after a power failure, it would replace newer registrations.
+        let removed = std::fs::remove_dir_all(consul).and_then(|()| tribune_os::sync_directory(own));
+        removed.with_context(|| format!("cannot remove {}", consul.display()))?;
+    } else {
+        write_atomically(&own.join(IMPORTED_FILE), "", DEFAULT_MODE)?;
+    }
     info!(services, checks, from = %consul.display(), "imported the registrations of Consul's agent");
     if !in_mesh.is_empty() {
         warn!(

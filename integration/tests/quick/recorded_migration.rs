@@ -177,3 +177,36 @@ fn data_directories_give_the_recorded_responses_and_can_go_back() {
         assert_recorded_responses(&start(configuration, Some(exported)), &directory.join("client.json"));
     }
 }
+
+#[test]
+fn an_import_brings_the_node_id_and_the_registrations_once_and_no_credential() {
+    let directory = fixtures(VERSIONS[0]);
+    let source = directory.join("client");
+    let temporary = tempfile::tempdir().unwrap();
+    let target = temporary.path().join("data");
+    let import = |source: &Path| {
+        let mut command = Command::new(tribune_integration::Program::Tribune.path().unwrap());
+        let output = command.args(["takeover", "import", "-data-dir"]).arg(&target).arg(source).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    assert!(import(&directory).contains("name the data directory of Consul's agent"));
+    assert!(!target.exists());
+    assert!(import(&source).contains("Imported"));
+    assert!(!target.join("serf").exists() && !target.join("acl-tokens.json").exists());
+
+    let mut configuration = read_json(&directory.join("client-config.json"));
+    configuration["acl"] = json!({"enabled": false});
+    let mut node = start(configuration.clone(), Some(target.clone()));
+    assert_recorded_responses(&node, &directory.join("client.json"));
+    let api = Api(node.http(), "");
+    assert_eq!(
+        api.get("/v1/agent/self")["Config"]["NodeID"],
+        fs::read_to_string(source.join("node-id")).unwrap().trim()
+    );
+    assert!(import(&source).contains("is in use"));
+
+    api.put("/v1/agent/service/register", &json!({"Name": "later"}));
+    node.kill().unwrap();
+    let node = start(configuration, Some(target.clone()));
+    assert!(Api(node.http(), "").get("/v1/agent/services")["later"].is_object());
+}

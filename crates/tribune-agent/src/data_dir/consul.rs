@@ -1,6 +1,7 @@
 //! Takes over from the data directory of a Consul agent, none of whose files are changed, and writes a new one.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::lchown;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -8,8 +9,9 @@ use anyhow::{anyhow, ensure};
 use tribune_core::CheckId;
 use tribune_local::ImportedRegistrations;
 
+use super::owned_files::failed;
 use super::{
-    AGENT_TOKENS_FILE, DataDir, HOST_KEY_FILE, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES,
+    AGENT_TOKENS_FILE, DataDir, HOST_KEY_FILE, IMPORT_DIR, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES,
     create_directory, io_error, write_atomically,
 };
 
@@ -42,6 +44,43 @@ impl DataDir {
         }
         Ok(omitted)
     }
+}
+
+/// Prepares `target`, which no agent has used, with the node ID and the API's registrations in `consul`, the data
+/// directory of a stopped Consul agent. Its keys and its own tokens are left out, because the host is about to enroll.
+/// `owner` is the agent's user and group, if it is another. Returns the numbers of services and checks.
+pub fn import_from_consul(consul: &Path, target: &Path, owner: Option<(u32, u32)>) -> anyhow::Result<[usize; 2]> {
+    let target_path = target.display();
+    ensure!(
+        ![MARKER_FILE, HOST_KEY_FILE].iter().any(|name| target.join(name).exists()),
+        "{target_path} is in use: import before `tribune init` or `tribune join`, or run `tribune reset` first"
+    );
+    let id_file = consul.join(NODE_ID_FILE);
+    let id = fs::read_to_string(&id_file).map_err(|error| {
+        anyhow!("cannot read {}: {error}; name the data directory of Consul's agent, as root", id_file.display())
+    })?;
+    ensure!(uuid::Uuid::parse_str(id.trim()).is_ok(), "{} is damaged: it is not a UUID", id_file.display());
+    let registrations = tribune_takeover::read_registrations(consul).map_err(|reason| anyhow!(reason))?;
+    let counts = [registrations.services.len(), registrations.checks.len()];
+
+    // An earlier import may have services that are gone.
+    let staging = target.join(IMPORT_DIR);
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(|error| failed(&staging, error))?;
+    }
+    let mut files = vec![(target.join(NODE_ID_FILE), id)];
+    for file in tribune_takeover::encode_registrations(registrations, "") {
+        files.push((staging.join(file.path), file.content));
+    }
+    for (path, content) in files {
+        create_directory(path.parent().unwrap_or(target))?;
+        write_atomically(&path, content, 0o600)?;
+        let Some((user, group)) = owner else { continue };
+        for entry in path.ancestors().take_while(|entry| entry.starts_with(target)) {
+            lchown(entry, Some(user), Some(group)).map_err(|error| failed(entry, error))?;
+        }
+    }
+    Ok(counts)
 }
 
 /// Returns Tribune's data directory and Consul's, given the configured `data_dir` and the one named in `takeover`.

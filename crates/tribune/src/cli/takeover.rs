@@ -1,5 +1,7 @@
 //! `tribune takeover`: switches a running datacenter from Consul to Tribune, and back.
 
+mod import;
+
 use std::cell::Cell;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -46,6 +48,9 @@ pub(super) enum TakeoverCommand {
     /// Writes a data directory for a Consul agent, with the node ID, gossip keys, tokens, services and checks of a
     /// stopped Tribune agent. It is for going back to Consul when `undo` is not possible.
     Export(TakeoverExportArguments),
+    /// Gives this host the node ID, services and checks in the data directory of a stopped Consul agent, so that its
+    /// instances and locks outlast a migration with downtime. Run it before `tribune init` or `tribune join`.
+    Import(import::TakeoverImportArguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -82,6 +87,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
         TakeoverCommand::Finish(arguments) => return finish(arguments),
         TakeoverCommand::Export(arguments) => return export(arguments),
+        TakeoverCommand::Import(arguments) => return import::run(arguments),
     };
     let client = arguments.connection.build_client()?;
     let (job, registry) = with_interrupts(async |is_interrupted| {

@@ -33,7 +33,7 @@ const RECORD_ENUMS: [(&str, &str); 4] = [
 const STORING_CRATES: [&str; 5] = ["agent", "gossip", "history", "local", "raft"];
 
 /// The names that need no fixture.
-const EXEMPT_FILES: [&str; 4] = [
+const EXEMPT_FILES: [&str; 5] = [
     // No agent reads it.
     "callers.damaged",
     // A socket.
@@ -42,6 +42,8 @@ const EXEMPT_FILES: [&str; 4] = [
     "acl-bootstrap-reset",
     // It is empty, and only an agent with `-dev` reads it.
     "development",
+    // It has Consul's format, which `recorded_migration.rs` covers, and the first start removes it.
+    "import",
 ];
 
 #[test]

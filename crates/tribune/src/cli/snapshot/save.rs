@@ -32,7 +32,7 @@ pub(in crate::cli) struct SnapshotSaveArguments {
     #[arg(long, default_value = "tribune", value_parser = ["tribune", "consul"])]
     format: String,
     /// With -format=consul, a snapshot that Consul saved before the migration. What Tribune did not import, such as
-    /// the CA, peerings and intentions, is copied from it.
+    /// the CA, peerings and intentions, is copied from it. - for standard input.
     #[arg(long, value_name = "FILE")]
     keep_from: Option<PathBuf>,
     /// Adds the agent's `version`, its `dc` or both to the file name, before its extension. Separate them with a comma.
@@ -169,8 +169,8 @@ fn convert_for_consul(file: &Path, datacenter: &str, keep_from: Option<&Path>) -
 
 /// Reads what Tribune did not import from an archive of Consul.
 fn read_foreign_records(file: &Path, datacenter: &str) -> anyhow::Result<ForeignRecords> {
-    let open_archive = |file| SavedFile::open(file, &BackupSecretFlag::default())?.into_archive();
-    let contents = tribune_snapshot::read_archive(open_archive(file)?).context("-keep-from")?;
+    let saved = SavedFile::open(file, &BackupSecretFlag::default())?.into_rereadable()?;
+    let contents = tribune_snapshot::read_archive(saved.read_archive(Some("Reading"))?).context("-keep-from")?;
     let origin = contents.consul.context("-keep-from needs a snapshot that Consul saved, but this one is Tribune's")?;
     ensure!(
         origin.datacenter.eq_ignore_ascii_case(datacenter),
@@ -179,7 +179,7 @@ fn read_foreign_records(file: &Path, datacenter: &str) -> anyhow::Result<Foreign
     );
     // A comparison with the current state instead would bring back the tokens that have been revoked since.
     let imported = State::from_records(contents.records)?;
-    Ok(ForeignRecords::read(open_archive(file)?, &imported)?.without_marker())
+    Ok(ForeignRecords::read(saved.read_archive(Some("Reading"))?, &imported)?.without_marker())
 }
 
 fn verify_snapshot(unverified: &Path) -> anyhow::Result<ArchiveMeta> {
