@@ -125,6 +125,7 @@ impl TakeoverParts {
             let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
             let role = parts.role.clone();
             let tagged = parts.lan_pool.clone();
+            let live = parts.settings.clone();
             let config = CoordinatorConfig {
                 has_own_https_issuer: Box::new(move || ca_store.as_ref().is_some_and(|store| !store.has_imported_ca())),
                 datacenter: settings.datacenter.clone(),
@@ -136,6 +137,7 @@ impl TakeoverParts {
                 authorizer: parts.role.authorizer(),
                 consul,
                 linked_datacenters: Box::new(move || linked_datacenters(&role)),
+                runs_external_checks: Box::new(move || live.external_checks.borrow().rules.is_enabled),
                 members: Box::new(move || list_members(&pool)),
                 announce: Box::new(move |tag, value| Box::pin(announce(tagged.clone(), tag, value))),
             };
@@ -322,6 +324,17 @@ impl TakeoverHost for AgentTakeoverHost {
     fn take_definitions_change(&self) -> bool {
         let new = self.settings.load_full();
         self.compared.swap(Some(new.clone())).is_none_or(|old| definitions_differ(&old, &new))
+    }
+
+    fn features_without_equivalent(&self) -> Vec<&'static str> {
+        let settings = self.settings.load_full();
+        let posts_alerts = settings.alerts.webhook.is_some() && settings.cluster.is_server();
+        let features = [
+            (posts_alerts, "nothing is posted to alerts.webhook while Consul is in charge."),
+            (settings.dns.zone.preference.is_some(), "Consul's DNS ignores dns_config.prefer_zone."),
+            (!settings.network.xds.is_empty(), "xDS clients get no new endpoints while Consul is in charge."),
+        ];
+        features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, text)| text).collect()
     }
 
     fn announce(&self, tag: &'static str, is_set: bool) -> BoxFuture<'_, ()> {

@@ -21,6 +21,7 @@ mod settings;
 
 mod export;
 mod import;
+mod omissions;
 mod patch;
 mod refresh;
 

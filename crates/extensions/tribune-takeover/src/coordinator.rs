@@ -12,6 +12,7 @@ mod operator_jobs;
 mod refresh;
 mod refresh_token;
 mod remote_writes;
+mod replicated_keys;
 mod run;
 mod undo;
 
@@ -84,6 +85,8 @@ pub struct CoordinatorConfig {
     pub consul: ConsulApi,
     /// Returns the names of the other datacenters that this server reaches through Tribune's federation.
     pub linked_datacenters: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// Returns whether this server has `external_checks.networks`.
+    pub runs_external_checks: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns the members of Tribune's gossip pool that have not left.
     pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
     /// Sets or removes a gossip tag of this server.
@@ -141,7 +144,9 @@ impl LeaderDuty for TakeoverCoordinator {
     fn lead<'a>(&'a self, term: &'a LeaderTerm) -> BoxFuture<'a, ()> {
         // A job whose token was still being checked when an earlier term ended must not start now.
         self.finish_job(Err(LEADER_CHANGED.to_owned()));
-        Box::pin(self.run_jobs(term))
+        Box::pin(async move {
+            tokio::join!(Box::pin(self.run_jobs(term)), Box::pin(self.watch_key_sources(term)));
+        })
     }
 
     fn step_down(&self) -> BoxFuture<'_, ()> {

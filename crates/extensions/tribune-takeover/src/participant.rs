@@ -7,6 +7,7 @@ mod bypass;
 mod certificates;
 mod continuous_handback;
 mod handback;
+mod omissions;
 mod service_files;
 mod unguided;
 
@@ -82,6 +83,9 @@ pub trait TakeoverHost: Send + Sync + 'static {
 
     /// Returns whether they may have changed since the last call or [`Self::reload`].
     fn take_definitions_change(&self) -> bool;
+
+    /// Describes each configured feature of this agent that stops while Consul is in charge, in a sentence.
+    fn features_without_equivalent(&self) -> Vec<&'static str>;
 
     /// Sets or removes a gossip tag of this agent.
     fn announce(&self, tag: &'static str, is_set: bool) -> BoxFuture<'_, ()>;
@@ -419,9 +423,11 @@ impl TakeoverParticipant {
             let rejected = self.hand_back().await?;
             let mut warnings: Vec<_> = rejected.into_iter().map(|text| (TakeoverRisk::Registrations, text)).collect();
             warnings.extend(self.compare_with_consul_agent(probe_wait).await?);
+            warnings.extend(self.describe_omissions().into_iter().map(|text| (TakeoverRisk::SkippedRecords, text)));
             return Ok(warnings);
         }
-        let in_consul = self.read_consul_files().await?;
+        let mut in_consul = self.read_consul_files().await?;
+        self.restore_omissions(&mut in_consul);
         let agent = &self.config.local_agent;
         let warning = self.config.host.adopt_tokens().await?;
         agent.import_registrations(in_consul).await.map_err(|error| error.to_string())?;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tribune_api::takeover::TakeoverRisk;
-use tribune_core::{Check, FoldedName, HealthStatus, ServiceInstance};
+use tribune_core::{Check, CheckKind, FoldedName, HealthStatus, ServiceInstance};
 use tribune_local::AgentSnapshot;
 use tribune_snapshot::consul::service_definition;
 
@@ -45,9 +45,10 @@ impl NodeRegistrations {
         }
     }
 
-    fn definitions(&self) -> BTreeMap<(&'static str, FoldedName), Value> {
+    fn definitions(&self, is_compared: fn(&Check) -> bool) -> BTreeMap<(&'static str, FoldedName), Value> {
         let instances = self.instances.iter().map(|it| (("instance", it.id.folded()), instance_fields(it)));
-        let checks = self.checks.iter().map(|it| (("check", it.id.folded()), check_fields(it)));
+        let checks =
+            self.checks.iter().filter(|it| is_compared(it)).map(|it| (("check", it.id.folded()), check_fields(it)));
         instances.chain(checks).collect()
     }
 }
@@ -57,8 +58,9 @@ impl RegistrationChanges {
     pub(crate) fn add(&mut self, node: &str, before: &NodeRegistrations, after: &NodeRegistrations) {
         self.add_statuses(node, &before.checks, &after.checks);
         let name = |(kind, id): &(&str, FoldedName)| format!("{kind} {id} on {node}");
-        let mut after = after.definitions();
-        for (key, old) in before.definitions() {
+        // `undo` names the host checks that end, and one that resumes changes nothing for clients while it passes.
+        let mut after = after.definitions(|check| !is_host_check(check) || check.status != HealthStatus::Passing);
+        for (key, old) in before.definitions(|check| !is_host_check(check)) {
             match after.remove(&key) {
                 None => self.lost.push(name(&key)),
                 Some(new) if new == old => {}
@@ -124,6 +126,10 @@ fn instance_fields(instance: &ServiceInstance) -> Value {
         definition.tags.clear();
     }
     json!(definition)
+}
+
+fn is_host_check(check: &Check) -> bool {
+    check.kind == CheckKind::Host.as_str()
 }
 
 fn with_short_output(check: Check) -> Check {

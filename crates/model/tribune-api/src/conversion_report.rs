@@ -17,6 +17,8 @@ pub const CONSUL_SERVERS: &str = "Consul servers";
 pub const LOCK_DELAYS: &str = "Lock delays";
 /// The kind of what `init`, `join` and `invite` create. Skipping it loses no data: only Tribune can use it.
 pub const OWN_CREDENTIALS: &str = "Tribune's credentials";
+/// The kind of the checks that a leader runs. Skipping them loses nothing unless it has `external_checks.networks`.
+pub const EXTERNAL_CHECKS: &str = "Probes of external services";
 /// The kind of the cluster peerings.
 pub const PEERINGS: &str = "Peerings";
 

@@ -24,7 +24,7 @@ pub const PROBE_HEADER: &str = "x-tribune-health-check";
 pub use external::{
     EXTERNAL_NODE_KEY, ExternalCheckRules, ExternalMonitor, ExternalProbe, ExternalRound, ExternalSummary,
     ProbeContact, ProbeLane, SecondOpinion, SecondOpinionRequest, UncheckedReason, is_external_node,
-    writes_check_definition,
+    probed_external_checks, writes_check_definition,
 };
 pub use maintenance::{MaintenanceProgress, MaintenanceRequest};
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};

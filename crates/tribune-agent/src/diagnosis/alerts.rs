@@ -132,7 +132,7 @@ impl AlertSender<'_> {
         self.status = None;
         // While Consul is in charge, this server's state describes nothing. Neither does that of an expelled server,
         // which would post that there is no leader, and could never hand that over.
-        if self.service.takeover.is_idle() || replica.is_dismissed() {
+        if self.is_consul_in_charge() || replica.is_dismissed() {
             self.lost_services = LostServices::new(Instant::now());
             return;
         }
@@ -157,6 +157,11 @@ impl AlertSender<'_> {
         metrics::gauge!("tribune.alerts.queued").set(undelivered.count() as f64);
     }
 
+    /// The log knows it before this agent's route does, and also on a server without a `takeover` block.
+    fn is_consul_in_charge(&self) -> bool {
+        self.service.takeover.is_idle() || self.replica.takeover().is_consul_in_charge()
+    }
+
     /// Posts one message after another. A request that is still open at `deadline` continues in the next call.
     async fn post_until(&mut self, deadline: Instant) {
         while Instant::now() < deadline {
@@ -177,6 +182,10 @@ impl AlertSender<'_> {
     }
 
     fn start_request(&mut self) {
+        // The last round may have preceded an undo.
+        if self.is_consul_in_charge() {
+            return;
+        }
         let Some(status) = &self.status else { return };
         let state = self.replica.state();
         let ready = self.tracker.ready(state.alerts());

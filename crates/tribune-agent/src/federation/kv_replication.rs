@@ -119,7 +119,10 @@ impl KeyReplication {
         let Self { replica, forwarder, .. } = self;
         let configuration = || {
             let state = replica.state();
-            let subscriptions: Vec<_> = state.kv_copies().map(|copy| copy.subscription.clone()).collect();
+            let mut subscriptions: Vec<_> = state.kv_copies().map(|copy| copy.subscription.clone()).collect();
+            if state.takeover().is_consul_in_charge() {
+                subscriptions.clear();
+            }
             (subscriptions, state.restored())
         };
         let followed = configuration();

@@ -14,5 +14,6 @@ mod links;
 mod live;
 mod peers;
 mod remote_locks;
+mod resumption;
 mod service_files;
 mod workload;

@@ -2,6 +2,9 @@
 //!
 //! Consul verifies only the checksums before it restores, and a record type that it does not know stops its server.
 //! Only types that it has had since 1.5 are written, and those that the same Consul wrote itself.
+//!
+//! Each kind of record is written, or reported as skipped, or has no meaning outside Tribune. For one that is not
+//! written, `tribune-core/src/state/import/resumption.rs` decides whether it outlasts the next import.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -17,7 +20,7 @@ use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
 use super::import::acl_kind;
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, record};
-use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, msgpack, record_type, settings};
+use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, msgpack, omissions, record_type, settings};
 use crate::read::read_files;
 use crate::write::pack_state;
 use crate::{ArchiveError, ArchiveMeta};
@@ -145,6 +148,7 @@ pub fn export_archive(
     writer.encoded.extend_from_slice(&foreign.encoded);
     writer.encoded.extend_from_slice(&foreign.marker);
     writer.write_catalog(state, datacenter);
+    omissions::note_catalog(&mut writer.report, state);
     state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
 
     // These come last, because Consul sets indexes while it restores the other records.
@@ -229,6 +233,7 @@ impl StateWriter {
                 self.put_counted("Keys", record_type::KEY, keys::write_key(&entry.value), entry)
             }
             SnapshotRecord::Session(session) => {
+                omissions::note_session(&mut self.report, &session.value);
                 self.put_counted("Sessions", record_type::SESSION, keys::write_session(&session.value), session);
             }
             SnapshotRecord::Query(query) => {
@@ -252,20 +257,52 @@ impl StateWriter {
             SnapshotRecord::Topic(Topic::Key(key), deleted) => {
                 self.put(record_type::TOMBSTONE, &record! {"Key": key.as_str(), "ModifyIndex": deleted.0});
             }
-            SnapshotRecord::Acl(object) => self.write_acl_object(object, acl, foreign),
-            SnapshotRecord::ConfigEntry(entry) if entry.value.as_traffic_rule().is_some() => {
-                let reason = "Consul has none, and answers with all healthy instances, also standbys";
-                self.report.note("Traffic rules", Skipped, reason, &entry.value.name);
+            SnapshotRecord::Acl(object) => {
+                omissions::note_acl_object(&mut self.report, &object.value);
+                self.write_acl_object(object, acl, foreign);
             }
-            SnapshotRecord::ConfigEntry(entry) => {
-                self.report.note("Configuration entries", Skipped, "Consul reads them differently", &entry.value.name);
+            SnapshotRecord::ConfigEntry(entry) => omissions::note_config_entry(&mut self.report, &entry.value),
+            SnapshotRecord::KvReplication(part) => omissions::note_key_replication(&mut self.report, part),
+            SnapshotRecord::Datacenter(entry) => omissions::note_datacenter(&mut self.report, entry),
+            SnapshotRecord::Restrictions(restrictions) => omissions::note_restrictions(&mut self.report, restrictions),
+            SnapshotRecord::Promotion(promotion) => {
+                let reason = "Consul follows the primary_datacenter in its files";
+                self.report.note("Changes of the primary", Skipped, reason, promotion.datacenter.as_str());
+            }
+            SnapshotRecord::Alert(_, alert) => {
+                let reason = "Consul posts no alerts, so their receiver does not learn of their end";
+                self.report.note("Open alerts", Skipped, reason, &format!("{} of {}", alert.kind, alert.subject));
             }
             SnapshotRecord::LockDelay(key, _) => {
                 let keys = State::delayed_prefix(key).map(|prefix| format!("{prefix}*"));
                 let name = keys.as_deref().unwrap_or(key.as_str());
                 self.report.note(LOCK_DELAYS, Skipped, "Consul's archives have none", name);
             }
-            _ => {}
+            // `export_archive` writes these from the state.
+            SnapshotRecord::Header { .. }
+            | SnapshotRecord::Node(_)
+            | SnapshotRecord::Instance(_)
+            | SnapshotRecord::Check(_)
+            | SnapshotRecord::Topic(..)
+            | SnapshotRecord::Leasing { .. }
+            | SnapshotRecord::AclBootstrapped(_) => {}
+            // These keep Tribune's own cluster and federation running. Consul's agents have their own.
+            SnapshotRecord::FeatureLevel(_)
+            | SnapshotRecord::Restored(_)
+            | SnapshotRecord::Takeover(_)
+            | SnapshotRecord::Host(_)
+            | SnapshotRecord::DepartedNode(..)
+            | SnapshotRecord::BackupSecret(_)
+            | SnapshotRecord::HistoryPurged(_)
+            | SnapshotRecord::SliceTraffic(..)
+            | SnapshotRecord::Identity(_)
+            | SnapshotRecord::Inviter(_)
+            | SnapshotRecord::CutLink(_)
+            | SnapshotRecord::AclOrigin(_)
+            | SnapshotRecord::AclVersion(_)
+            | SnapshotRecord::AclPartialVersion(_)
+            | SnapshotRecord::AclJournal(_)
+            | SnapshotRecord::AclSecretsHashed(_) => {}
         }
     }
 

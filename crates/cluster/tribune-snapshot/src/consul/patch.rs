@@ -55,6 +55,14 @@ impl ConsulPatch {
         {
             return Err("ACLs, prepared queries or Autopilot settings have changed");
         }
+        // Consul gets none of this, but only an export names it.
+        let copies = |state: &State| state.kv_copies().map(|copy| copy.subscription.clone()).collect::<Vec<_>>();
+        if [Topic::Config, Topic::Traffic].iter().any(|topic| old.index_of(topic) != new.index_of(topic))
+            || old.kv_grants().ne(new.kv_grants())
+            || copies(old) != copies(new)
+        {
+            return Err("configuration entries, drains or replicated prefixes have changed");
+        }
 
         let everything = Authority::unrestricted();
         let old = old.view(&everything);

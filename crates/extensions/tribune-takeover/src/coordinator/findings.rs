@@ -174,6 +174,33 @@ pub(super) fn of_conversion(report: &ConversionReport) -> impl Iterator<Item = T
     })
 }
 
+/// Reports what Consul would not do after `undo`.
+pub(super) fn of_export(report: &ConversionReport) -> Vec<TakeoverFinding> {
+    let mut findings = Vec::new();
+    for row in report.losses() {
+        let text = format!("{} would stop working, as {}.", row.kind, row.explanation());
+        findings.push(finding(Warning(TakeoverRisk::SkippedRecords), text));
+    }
+    let text = "While Consul is in charge, Tribune saves no backups, and records no history, callers or use of tokens.";
+    findings.push(finding(Note, text));
+    findings
+}
+
+/// Names the `oidc` auth methods of `own` whose names Consul has given to others since an `undo`.
+pub(super) fn of_replaced_methods(own: &State, archived: &State) -> Option<TakeoverFinding> {
+    let mut names = Vec::new();
+    for object in own.acl().auth_methods() {
+        if let AclObject::AuthMethod(method) = &object.value
+            && method.is_oidc()
+            && archived.acl().auth_method(&method.name).is_some()
+        {
+            names.push(method.name.to_string());
+        }
+    }
+    let advice = "Consul's would replace them. To keep them and their binding rules, rename Consul's.";
+    about(Warning(TakeoverRisk::SkippedRecords), "Auth methods of the type oidc that Consul also has", &names, advice)
+}
+
 /// Explains what the end of the peerings means for clients, and names the prepared queries that use a peer.
 pub(super) fn of_peer_lookups(report: &ConversionReport, records: &[SnapshotRecord]) -> Option<TakeoverFinding> {
     if !report.has_peerings() {

@@ -15,6 +15,7 @@ use tribune_snapshot::{ArchiveContents, read_archive};
 
 use super::attempt::{AgentReports, TakeoverAttempt, compute};
 use super::findings::{self, about, finding};
+use super::replicated_keys::of_written_copies;
 use crate::marker::TakeoverMarker;
 
 /// How long agents have to become ready once Tribune has the tokens.
@@ -145,6 +146,9 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_federation(&others, &reachable, &copy.records));
         self.note(findings::of_local_tokens(&others, &archived));
         self.note((config.has_own_https_issuer)().then(findings::of_https_issuer));
+        self.note(of_written_copies(&state, &copy.records));
+        self.note(findings::of_replaced_methods(&state, &archived));
+        Box::pin(self.coordinator.note_sources_on_consul(self.term)).await;
         Box::pin(self.examine_acl_replication(&markers)).await;
         Ok(copy)
     }
@@ -166,7 +170,9 @@ impl TakeoverAttempt<'_> {
         if *state.federation().primary(&self.config.primary) != self.config.datacenter {
             hash_global_secrets(&mut records);
         }
-        self.term.restore_state(records).await.map_err(|error| error.to_string())
+        self.term.restore_state(records).await.map_err(|error| error.to_string())?;
+        Box::pin(self.coordinator.repeat_copy_decisions(self.term, &state)).await;
+        Ok(())
     }
 
     async fn wait_until_ready(&self) -> Result<(), String> {
@@ -197,6 +203,7 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_archive(&origin, &(self.config.members)()));
         self.note_uncovered_hosts().await?;
         self.note(findings::of_registrations(&origin, &reports, &findings::compare_registrations(&records, &reports)));
+        self.note(of_written_copies(&self.coordinator.replica.state(), &records));
         self.coordinator.update_job(|job| job.conversion = Some(origin.report));
         self.require_no_obstacle()?;
         self.begin_step("Restoring it");

@@ -9,8 +9,10 @@ use std::time::{Duration, SystemTime};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use tribune_api::conversion_report::EXTERNAL_CHECKS;
 use tribune_api::manual::manual_section;
-use tribune_api::takeover::FindingSeverity::Note;
+use tribune_api::takeover::FindingSeverity::{Note, Warning};
+use tribune_api::takeover::TakeoverRisk;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, DatacenterName, State};
 use tribune_snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
@@ -18,6 +20,7 @@ use tribune_snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
 use super::attempt::{TakeoverAttempt, compute};
 use super::findings::{self, finding};
 use super::run::ConsulCopy;
+use crate::marker::RemoteMarkers;
 
 /// Time reserved between the last look at a patched copy and the first renewal of a session in Consul.
 const RESUME_ALLOWANCE: Duration = Duration::from_secs(2);
@@ -51,6 +54,7 @@ impl TakeoverAttempt<'_> {
         let markers = Box::pin(self.config.consul.read_remote_markers(self.config.datacenter.as_str())).await?;
         self.note_remote_writes(ActiveRegistry::Consul, &markers);
         Box::pin(self.note_finished_datacenters(&markers)).await;
+        self.note_datacenters_without_consul(&markers);
         let response = self.config.consul.get("/v1/agent/self", &self.request.token).await?;
         let agent: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         self.note(findings::of_templated_policies(&agent, &self.coordinator.replica.state()));
@@ -81,6 +85,20 @@ impl TakeoverAttempt<'_> {
         .await
     }
 
+    /// Warns of the members of Tribune's federation that are not in Consul's, such as one that was invited later.
+    fn note_datacenters_without_consul(&self, markers: &RemoteMarkers) {
+        let state = self.coordinator.replica.state();
+        let members = state.federation().datacenters().filter(|entry| entry.is_member() && !entry.is_removed);
+        let others = members.filter(|entry| entry.name != self.config.datacenter).map(|entry| entry.name.to_string());
+        let names: Vec<_> = others.filter(|name| !markers.contains_key(name)).collect();
+        self.note(findings::about(
+            Warning(TakeoverRisk::UnreachableDatacenters),
+            "Datacenters that are not in Consul's federation",
+            &names,
+            "Unless they are peers, they and this one would not reach each other.",
+        ));
+    }
+
     /// Ends the idle Consul's sessions that have a TTL, which nobody renews there. If one expired during the restore,
     /// Consul would end the restored session with the same ID.
     ///
@@ -108,8 +126,11 @@ impl TakeoverAttempt<'_> {
         let datacenter = self.config.datacenter.clone();
         let foreign = foreign.clone();
         let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());
-        let export = compute(move || export().map_err(|error| error.0)).await?;
-        self.note(findings::of_conversion(&export.report));
+        let mut export = compute(move || export().map_err(|error| error.0)).await?;
+        if !(self.config.runs_external_checks)() {
+            export.report.rows.retain(|row| row.kind != EXTERNAL_CHECKS);
+        }
+        self.note(findings::of_export(&export.report));
         self.coordinator.update_job(|job| job.conversion = Some(export.report));
         // Consul cannot reject the restore of a former leader, which would undo the work of its successor.
         if self.confirmed_state().await?.takeover() != state.takeover() {

@@ -129,7 +129,8 @@ impl TakeoverParticipant {
             // matters more that a check that Consul rejects does not cost the instance.
             if old.is_none() && !self.route().paused {
                 for check in own.checks_of(instance.id.as_str()) {
-                    if check.status != HealthStatus::Passing && check.kind != CheckKind::Maintenance {
+                    let can_be_nested = ![CheckKind::Maintenance, CheckKind::Host].contains(&check.kind);
+                    if check.status != HealthStatus::Passing && can_be_nested {
                         let mut nested = check_definition(&check.spec, check.status);
                         nested.service_id.clear();
                         definition.checks.push(nested);
@@ -144,7 +145,8 @@ impl TakeoverParticipant {
     fn check_registrations(&self, own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec<AgentWrite> {
         let known: BTreeMap<_, _> = in_consul.checks.iter().map(|(it, token)| (it.id.folded(), (it, token))).collect();
         let registered = own.checks().filter(|check| check.origin() == RegistrationOrigin::Api);
-        let changed = registered.filter_map(|check| {
+        // Consul's agent rejects a host check. The export of `undo` names them.
+        let changed = registered.filter(|check| check.kind != CheckKind::Host).filter_map(|check| {
             let old = known.get(&check.spec.id.folded());
             let token = self.config.host.secret_of(&own.check_token(check));
             if check.kind == CheckKind::Maintenance {

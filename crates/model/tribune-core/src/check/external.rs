@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use super::{CheckEvent, CheckKind, CheckSpec, ProbeObservation};
 use crate::authority::Authority;
 use crate::command::Command;
-use crate::ids::{FoldedName, Index, NodeName};
+use crate::ids::{CheckId, FoldedName, Index, NodeName};
 use crate::model::{HealthStatus, Node};
 use crate::split_mix::SplitMix64;
 use crate::state::{CheckClass, InstanceView, NodeClass, State, Topic, View};
@@ -167,6 +167,13 @@ pub enum UncheckedReason {
 /// Returns whether a node is marked as one whose checks are run from elsewhere.
 pub fn is_external_node(node: &Node) -> bool {
     node.meta.get(EXTERNAL_NODE_KEY).is_some_and(|value| value == "true")
+}
+
+/// Returns the node and the ID of each check that a leader with `external_checks.networks` probes.
+pub fn probed_external_checks(state: &State) -> Vec<(NodeName, CheckId)> {
+    let mut monitor = ExternalMonitor::new(ExternalCheckRules { is_enabled: true, ..ExternalCheckRules::default() });
+    monitor.read_catalog(state.view(&Authority::Unrestricted), Timestamp::default());
+    monitor.checks.into_values().map(|check| (check.node, check.stored.value.id)).collect()
 }
 
 impl ExternalMonitor {

@@ -1,5 +1,7 @@
 //! Completes a state that was converted from Consul with the records that only the running datacenter has.
 
+mod resumption;
+
 use std::sync::Arc;
 
 use super::{LIVENESS_CHECK, SnapshotRecord, State, Topic};
@@ -13,8 +15,8 @@ use crate::model::Versioned;
 use crate::reconcile::SERVER_INSTANCE;
 
 impl State {
-    /// Adds this state's servers, configuration entries and first management token to `imported`, and its admissions
-    /// unless their tokens are missing there. Every restore keeps the hosts and the invitations.
+    /// Adds this state's servers and first management token to `imported`, its admissions unless their tokens are
+    /// missing there, and all else that Consul has no place for. Every restore keeps the hosts and the invitations.
     pub fn complete_import(&self, imported: &mut Vec<SnapshotRecord>) {
         self.add_servers_to(imported);
         self.add_setup_to(imported);
@@ -26,7 +28,7 @@ impl State {
         let admissions = admissions.filter_map(|it| self.acl.object(&AclKey::Admission(it.datacenter.clone())));
         let admissions: Vec<_> = admissions.map(|object| SnapshotRecord::Acl(Box::new(object.clone()))).collect();
         imported.extend(admissions);
-        imported.extend(self.config.entries.values().map(|entry| SnapshotRecord::ConfigEntry(Box::new(entry.clone()))));
+        self.resume_features_in(imported);
     }
 
     /// Adds the ACL objects that `init` or `join` has led to, except those of which `imported` has its own version.

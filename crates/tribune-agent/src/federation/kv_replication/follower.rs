@@ -294,6 +294,12 @@ impl<'a> KvFollower<'a> {
     /// Commits a page, and returns the copy after it. `at` is when the source had the state, if the page publishes one.
     async fn commit(&self, copy: &KvCopy, page: KvCopyPage, at: Timestamp) -> Result<KvCopy, KvInterruption> {
         let KvSubscription { prefix, source, .. } = self.subscription;
+        // The next `run` tells by the keys that `undo` has exported which ones were changed in Consul.
+        let takeover = self.replica.takeover();
+        if takeover.is_paused || takeover.is_consul_in_charge() {
+            debug!(%prefix, "not copying keys during a switch, or while Consul is in charge");
+            return Err(KvInterruption::Changed);
+        }
         let is_complete = page.is_complete();
         debug!(%prefix, from = %source, changes = page.changes.len(), page.is_listing, is_complete, "copying keys");
         let next = page.next.clone();

@@ -102,8 +102,13 @@ impl ExternalChecks {
         let start_time = Timestamp::from(SystemTime::now());
 
         loop {
-            // While Consul is in charge, this server's state is only a copy.
-            if !self.takeover.is_idle() {
+            // While Consul is in charge, this server's state is only a copy. Results from before would be outdated at
+            // the next switch, and an old failure would deregister a service that has recovered since.
+            if self.takeover.is_idle() || self.server.replica.takeover().is_consul_in_charge() {
+                probes = StartedProbes::default();
+                *checks.monitor.lock() = ExternalMonitor::new(checks.rules);
+                self.publish_external_summary(ExternalSummary::default());
+            } else {
                 let now = start_time.saturating_add(start.elapsed());
                 let (mut round, summary) = {
                     let mut monitor = checks.monitor.lock();

@@ -13,7 +13,7 @@ use crate::fixtures::token_api::{Api, LIMIT};
 const REVOKED: &str = "77777777-bbbb-4000-8000-000000000007";
 const LOCAL: &str = "88888888-bbbb-4000-8000-000000000008";
 
-fn start_beside(site: &Site, other: &Site) -> TestCluster {
+pub(super) fn start_beside(site: &Site, other: &Site) -> TestCluster {
     let remote = &other.locations[0];
     let address = |port: u16| format!("{}:{port}", remote.host.address);
     let name = other.consul.datacenter();
@@ -30,7 +30,7 @@ fn start_beside(site: &Site, other: &Site) -> TestCluster {
 }
 
 /// Repeats a takeover command until it succeeds, because the server may just have restarted.
-fn switch(root: Api, command: &str) {
+pub(super) fn switch(root: Api, command: &str) {
     let arguments: Vec<_> = ["takeover"].into_iter().chain(command.split(' ')).collect();
     let mut printed = String::new();
     let switched = eventually(command, LIMIT, || {

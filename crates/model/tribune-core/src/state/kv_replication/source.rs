@@ -14,6 +14,10 @@ use crate::state::checksum::StableChecksum;
 impl State {
     /// Returns the origin of the keys if `to` may copy the prefix.
     pub fn kv_origin_for(&self, to: &DatacenterName, prefix: &KvKey) -> Result<KvOrigin, KvCopyFailure> {
+        // The keys are only a copy of Consul's then, and may be outdated.
+        if self.takeover.is_consul_in_charge() {
+            return Err(KvCopyFailure::Unreachable);
+        }
         let table = &self.kv_replication;
         let is_granted =
             table.grants.iter().any(|grant| grant.to == *to && prefix.as_str().starts_with(grant.prefix.as_str()));

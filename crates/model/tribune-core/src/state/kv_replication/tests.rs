@@ -351,3 +351,39 @@ fn adding_refuses_existing_keys_overlaps_and_cycles() {
     assert_eq!(change(&mut sites.source, add("config/a", true)), CommandOutcome::Applied);
     assert_eq!(sites.page(), Err(KvCopyFailure::SourceIsCopy));
 }
+
+/// Replaces `state` with an import that has only these keys.
+fn import_keys(state: &mut State, names: &[&str]) {
+    let mut in_consul = State::default();
+    for name in names {
+        write(&mut in_consul, put(name, "written in Consul"));
+    }
+    let mut records = in_consul.records().collect();
+    state.complete_import(&mut records);
+    restore(state, &State::from_records(records).unwrap());
+}
+
+#[test]
+fn a_copy_and_its_grant_outlast_an_import_from_consul() {
+    let mut sites = Sites::new();
+    for number in 0..10 {
+        write(&mut sites.source, put(&format!("config/{number}"), "old"));
+    }
+    assert!(!sites.step(), "some keys are staged");
+    import_keys(&mut sites.source, &["config/a", "config/b"]);
+    import_keys(&mut sites.copy, &["config/local"]);
+
+    assert!(matches!(write(&mut sites.copy, put("config/c", "")), CommandOutcome::Refused(_)));
+    assert_eq!(sites.copy.kv_replication.staged_bytes(), 0);
+    sites.catch_up();
+    let size = ("config/a".len() + "written in Consul".len() + 256) as u64;
+    assert_eq!(sites.copy.kv_copy(&key(PREFIX)).unwrap().bytes, 2 * size);
+}
+
+#[test]
+fn a_source_sends_nothing_while_consul_is_in_charge() {
+    let mut sites = Sites::new();
+    let idle = sites.source.takeover().idle();
+    run(&mut sites.source, Command::SetTakeover(idle));
+    assert_eq!(sites.page(), Err(KvCopyFailure::Unreachable));
+}
