@@ -3,10 +3,12 @@
 //! In `../docs/guides`, `consul.sh` sets it up, and `applications.py` checks the guarantees of the live migration
 //! throughout.
 
+mod offline;
+
 use crate::docs::guides::lab::Lab;
 use crate::docs::guides::redirect_rules::newer_nft;
 use crate::docs::guides::{BINARY, DC1, NEW_HOST};
-use crate::fixtures::migration_guides::{LIVE, OFFLINE, steps_with_restarts};
+use crate::fixtures::migration_guides::{LIVE, steps_with_restarts};
 use crate::fixtures::page::{self, Step, StepAssertion};
 
 const SECONDARY: &str = "server4=10.0.2.11 web3=10.0.2.21";
@@ -25,12 +27,6 @@ fn hosts_with_and_without_rules_are_migrated_without_the_optional_steps() {
 
 #[test]
 #[ignore = "needs root and Consul; run .ci/consul"]
-fn a_datacenter_is_migrated_with_downtime_and_rolled_back() {
-    start_lab("offline-migration", &all_hosts()).follow(OFFLINE, &page::read(OFFLINE));
-}
-
-#[test]
-#[ignore = "needs root and Consul; run .ci/consul"]
 fn a_consul_with_default_settings_is_migrated() {
     let mut steps = page::read(LIVE);
     // These blocks are for a federation and for `auto_encrypt`.
@@ -41,12 +37,6 @@ fn a_consul_with_default_settings_is_migrated() {
         step.script = step.script.replace(r#"check -http-addr="$dc2""#, r#"check -http-addr="$dc1""#);
     }
     follow_with_default_consul("default-migration", steps);
-}
-
-#[test]
-#[ignore = "needs root and Consul; run .ci/consul"]
-fn a_consul_with_default_settings_is_migrated_with_downtime() {
-    follow_with_default_consul("default-offline-migration", page::read(OFFLINE));
 }
 
 fn start_lab(name: &str, hosts: &str) -> Lab {

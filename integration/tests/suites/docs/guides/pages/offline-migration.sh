@@ -3,6 +3,7 @@
 fixture() {
     bash "$LAB/consul.sh"
     eventually save_root
+    eventually save_node_id
 }
 
 consul_root() {
@@ -14,23 +15,43 @@ save_root() {
     consul_root >~/migration/root.id
 }
 
-a_month_passes() {
-    eventually tribune kv put migration/canary written-in-tribune
-    tribune acl token create -role-name=app -format=json | jq -r .SecretID >new.token
-    tribune services register -http-addr=https://10.0.1.21:8501 -name=worker -port=7070
-    tribune keygen >new.key
-    tribune keyring -install="$(<new.key)"
-    tribune keyring -use="$(<new.key)"
-    for host in $servers; do
-        echo '{"last_seen_unix": 1}' | ssh "$host" sudo tee /var/lib/consul/server_metadata.json
-    done
-    # The live migration leaves this behind on a host without nftables.
-    echo 'ports { http = 18500, https = -1, dns = 18600 }' | ssh web1 sudo tee /etc/consul.d/zz-ports.hcl
+save_node_id() {
+    ssh web1 sudo cat /var/lib/consul/node-id >~/migration/web1.id
+}
+
+save_management_token() {
+    ssh server1 sudo cat /etc/tribune.d/management.token >init.token
+}
+
+# The management token works, the agent has the services of its file and of its API, and a server has the new features.
+the_site_is_enrolled() {
+    save_management_token
+    ssh web1 curl -fsS -H "X-Consul-Token:$(<init.token)" 127.0.0.1:8500/v1/agent/services | jq -e '.web and .worker'
+    ssh server2 sudo systemctl start tribune-backup
+    ssh server2 sudo ls /var/lib/tribune-backups | grep -F .backup
+    ssh server2 sudo tribune invite -server >/dev/null
 }
 
 intact_in_tribune() {
+    export CONSUL_CACERT=$PWD/dc1-ca.pem
     . ./assert-intact
+    tribune acl token list -token-file=init.token >/dev/null
+    tribune catalog nodes -detailed | grep -F "$(<web1.id)"
     tribune keyring -list | grep -F '[4/4]'
+    [ "$(ssh web1 sudo systemctl show --value -p User tribune)" = tribune ]
+}
+
+a_month_passes() {
+    export CONSUL_CACERT=$PWD/dc1-ca.pem
+    eventually tribune kv put migration/canary written-in-tribune
+    tribune acl token create -role-name=app -format=json | jq -r .SecretID >new.token
+    ssh web1 tribune services register -token="$(<new.token)" -name=worker -port=7070
+    tribune keygen >new.key
+    tribune keyring -install="$(<new.key)"
+    tribune keyring -use="$(<new.key)"
+    for host in server1 server2 server3; do
+        echo '{"last_seen_unix": 1}' | ssh "$host" sudo tee /var/lib/consul/server_metadata.json
+    done
 }
 
 intact_in_consul() {
