@@ -481,6 +481,29 @@ paths:
                   Finished: {type: boolean, description: Whether the migration is over. Omitted if not.}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/takeover/site:
+    get:
+      tags: [Operations]
+      operationId: readTakeoverSite
+      summary: Show what the leader of a datacenter records of its migration
+      description: |
+        Needs no token. A host that `init` or `join` has not set up responds with 404. Here and for jobs, `?dc` names a
+        datacenter in `Enrolled`. Only the primary may start a job in another.
+      responses:
+        "200":
+          description: The state of the migration.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  Datacenter: {type: string}
+                  Primary: {type: string}
+                  Route: {type: object, description: "`Registry`, `Paused` and `Finished`, as for an agent."}
+                  Enrolled: {type: array, items: {type: string}, description: The other invited datacenters that migrate.}
+                  Unlinked: {type: array, items: {type: string}, description: Those that only its Consul reaches.}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/takeover/{action}:
     put:
       tags: [Operations]
@@ -494,6 +517,14 @@ paths:
         - name: accept
           in: query
           description: The risk of the warnings to proceed despite. Can be repeated.
+          schema: {type: string}
+        - name: together
+          in: query
+          description: A datacenter that runs the same action. The job then waits at its barriers. Can be repeated.
+          schema: {type: string}
+        - name: covered
+          in: query
+          description: A datacenter whose hosts are all behind Tribune's agents. Can be repeated.
           schema: {type: string}
       responses:
         "200":
@@ -511,6 +542,21 @@ paths:
       description: The leader keeps its last eight jobs in memory. Responds with 404 after a leader change.
       parameters:
         - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The job.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TakeoverJob"}
+        default: {$ref: "#/components/responses/Error"}
+    put:
+      tags: [Operations]
+      operationId: releaseTakeoverJob
+      summary: Let a job pass the barrier at which it waits
+      description: A waiting job fails if nobody has read it for 15 seconds.
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+        - {name: release, in: query, required: true, schema: {type: string, enum: [prepared, announced]}}
       responses:
         "200":
           description: The job.
@@ -1482,6 +1528,7 @@ components:
               Risk: {type: string, description: The name by which a warning is accepted.}
               Text: {type: string}
         PauseMillis: {type: integer, nullable: true}
+        WaitsAt: {type: string, enum: [Prepared, Announced], description: Omitted unless the job waits.}
         Done: {type: boolean}
         Error: {type: string, nullable: true}
 

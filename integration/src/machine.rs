@@ -409,6 +409,11 @@ impl Machine {
         self.socket(self.https_port)
     }
 
+    /// Returns the address of the DNS server.
+    pub fn dns(&self) -> SocketAddr {
+        self.socket(self.ports.dns)
+    }
+
     /// Returns the address of the server port.
     pub fn rpc(&self) -> SocketAddr {
         self.socket(self.ports.server)

@@ -11,11 +11,12 @@ mod members;
 mod proxying;
 mod replica_log;
 mod reverse_tunnels;
+mod takeover_wan;
 mod wan_service;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -44,7 +45,7 @@ use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGat
 use crate::data_dir::FEDERATION_DIR;
 use crate::identity::hosts::enrollment_service::{EnrollmentService, REHEARSAL_NEVER_FEDERATES};
 use crate::identity::security::NodeSecurity;
-use crate::leader::{AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus};
+use crate::leader::{AclReplicator, ConsulAclSource, MigratingAclSource, ReplicationToken, SharedReplicationStatus};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::server::ServerAgent;
@@ -91,8 +92,8 @@ pub(crate) struct Federation {
     pub(crate) is_rehearsal: bool,
     describer: Arc<ServerDescriber>,
     gate: WanGate,
-    /// The datacenters in `takeover.datacenter`, which need no link while they run Consul.
-    consul_datacenters: Vec<DatacenterName>,
+    /// The datacenters that need no link while they run Consul. They observe the links, and so own this value.
+    on_consul: Arc<OnceLock<Weak<ConsulDatacenters>>>,
     /// The other datacenters in the settings of the federation, each with its key.
     configured_names: Vec<(&'static str, DatacenterName)>,
     /// The last error of `retry_join_wan` or of an invitation.
@@ -164,7 +165,7 @@ impl Federation {
             is_rehearsal: context.is_rehearsal,
             describer,
             gate,
-            consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
+            on_consul: Arc::default(),
             configured_names: settings.federation.written_names(),
             join_failure: Arc::default(),
             confirmed_roots: Arc::default(),
@@ -211,14 +212,25 @@ impl Federation {
         let gate = self.gate.clone();
         Arc::new(move |primary: &DatacenterName| {
             let is_linked = links.route(primary).is_ok_and(|route| route.is_direct && !route.is_withdrawn);
-            if is_linked || gate.require_open().is_err() || !on_consul.contains(primary) {
-                return None;
+            if gate.require_open().is_err() {
+                MigratingAclSource::Idle
+            } else if is_linked || !on_consul.contains(primary) {
+                MigratingAclSource::Link
+            } else {
+                MigratingAclSource::Consul(ConsulAclReader::new(on_consul.clone(), primary.clone()))
             }
-            Some(ConsulAclReader::new(on_consul.clone(), primary.clone()))
         })
     }
 
-    /// Returns how far the link to `other` can replace its entry in `takeover.datacenter`.
+    pub(crate) fn set_consul_datacenters(&self, datacenters: &Arc<ConsulDatacenters>) {
+        self.on_consul.get_or_init(|| Arc::downgrade(datacenters));
+    }
+
+    fn consul_datacenters(&self) -> Vec<DatacenterName> {
+        self.on_consul.get().and_then(Weak::upgrade).map(|datacenters| datacenters.names()).unwrap_or_default()
+    }
+
+    /// Returns how far the link to `other` can replace Consul's API.
     pub(crate) fn link_readiness(&self, catalog: &dyn Catalog, other: &DatacenterName) -> LinkReadiness {
         let Some(state) = catalog.cached(&Topic::Federation, &Authority::Unrestricted) else {
             return LinkReadiness::Unknown;
@@ -251,7 +263,7 @@ impl Federation {
         admissions: Arc<dyn AdmissionWriter>,
         context: NodeListenerContext<'_>,
     ) -> anyhow::Result<WanPortServices> {
-        let NodeListenerContext { settings, frontend, rpc_service, .. } = context;
+        let NodeListenerContext { settings, frontend, rpc_service, takeover, .. } = context;
         let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
         let links = self.links.clone();
@@ -269,8 +281,14 @@ impl Federation {
         let gateway = Gateway::new(self.own_datacenter.clone(), api, rpc_service, self.forwarder.clone())
             .with_primary(settings.primary_datacenter.clone())
             .with_admission_writer(admissions);
-        let wan_service =
-            wan_service::wan_router(gateway, self.gate.clone(), drain, enrollment, self.request_runtime.clone());
+        let wan_service = wan_service::wan_router(
+            gateway,
+            self.gate.clone(),
+            drain,
+            enrollment,
+            takeover,
+            self.request_runtime.clone(),
+        );
         let links = self.links.clone();
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };

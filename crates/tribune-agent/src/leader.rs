@@ -48,8 +48,8 @@ use crate::membership;
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
 pub(crate) use acl_primary::follow_primary;
 pub(crate) use acl_replication::{
-    AclReplicator, ConsulAclSource, ReplicaAdmissionWriter, ReplicationToken, SharedReplicationStatus,
-    record_replication_gauges,
+    AclReplicator, ConsulAclSource, MigratingAclSource, ReplicaAdmissionWriter, ReplicationToken,
+    SharedReplicationStatus, record_replication_gauges,
 };
 pub(crate) use announcements::announce_leaders;
 pub(crate) use autopilot::{SharedHealthReport, current_timestamp};

@@ -19,6 +19,7 @@ use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Datacente
 use tribune_federation::WanTopology as _;
 use tribune_net::TlsCredentials;
 use tribune_raft::Replica;
+use tribune_takeover::{TakeoverWan as _, announce_to_primary};
 
 use crate::federation::Federation;
 use crate::host_port::{named_addresses, resolve_host};
@@ -148,8 +149,18 @@ impl SetupCompletion {
             return edit_setup(data_dir, |setup| setup.first_tokens = None).await;
         }
         if let Some(primary) = setup.primary {
-            self.join_primary(&primary).await?;
-            record_inviter(replica, &primary).await?;
+            let names = match self.federation.as_ref().filter(|federation| federation.awaits_switch()) {
+                Some(federation) => {
+                    self.reach_primary(federation, &primary).await?;
+                    // No link will record the primary's servers before both datacenters have switched.
+                    primary.addresses.clone()
+                }
+                None => {
+                    self.join_primary(&primary).await?;
+                    named_addresses(&primary.addresses)
+                }
+            };
+            record_inviter(replica, &primary, names).await?;
             info!(primary = %primary.name, "joined the federation");
             return edit_setup(data_dir, move |setup| drop(setup.primary.take_if(|it| *it == primary))).await;
         }
@@ -211,6 +222,23 @@ impl SetupCompletion {
         Ok(())
     }
 
+    /// Checks that this datacenter and its primary accept each other's certificates, while Consul is in charge here.
+    async fn reach_primary(&self, federation: &Federation, primary: &InvitingPrimary) -> anyhow::Result<()> {
+        let wan = federation.takeover_wan(&self.replica);
+        let mut resolved = Vec::new();
+        for name in &primary.addresses {
+            resolved.extend(resolve_host(name, 0).await.unwrap_or_default());
+        }
+        let mut reason = "the invitation has no address that resolves and is allowed".to_owned();
+        for address in wan.addresses(&primary.name, resolved).await {
+            match announce_to_primary(&wan, &primary.name, address).await {
+                Ok(_) => return Ok(()),
+                Err(error) => reason = format!("{address}: {error}"),
+            }
+        }
+        bail!("cannot reach {}: {reason}", primary.name)
+    }
+
     async fn join_primary(&self, primary: &InvitingPrimary) -> anyhow::Result<()> {
         let federation = self.federation.as_ref().context("this server has no WAN port (ports.serf_wan)")?;
         // After a forced join, the link may still be that to the datacenter that it replaces.
@@ -242,9 +270,8 @@ async fn edit_setup(data_dir: &Arc<Path>, edit: impl FnOnce(&mut PendingSetup) +
     editing.await?
 }
 
-/// Writes the DNS names of an invitation to the log, where all present and future servers of this datacenter find them.
-async fn record_inviter(replica: &Replica, primary: &InvitingPrimary) -> anyhow::Result<()> {
-    let names = named_addresses(&primary.addresses);
+/// Writes the addresses of an invitation to the log, where all present and future servers of this datacenter find them.
+async fn record_inviter(replica: &Replica, primary: &InvitingPrimary, names: Vec<String>) -> anyhow::Result<()> {
     if !names.is_empty() {
         let change = FederationChange::SetInviter(InviterNames { datacenter: primary.name.clone(), names });
         replica.propose(&Authority::Unrestricted, Command::from(change)).await?;

@@ -9,17 +9,17 @@ use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use tribune_api::takeover::{BYPASSED_TAG, TakeoverRoute};
 use tribune_client::ClientTls;
+use tribune_core::Authority;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{Authority, DatacenterName};
 use tribune_dns::LiveDnsConfig;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_http::{CONFIGURED_BYTES_MAX, REQUEST_BYTES_MAX, ReceivedEvents};
 use tribune_local::{LocalAgent, SyncToken};
 use tribune_net::NodeEndpoint;
 use tribune_takeover::{
-    ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig, TakeoverCoordinator,
-    TakeoverHost, TakeoverMember, TakeoverParticipant,
+    ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, OwnConsul, ParticipantConfig, TakeoverCoordinator,
+    TakeoverHost, TakeoverMember, TakeoverParticipant, TakeoverWan,
 };
 
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -57,32 +57,22 @@ pub(crate) struct TakeoverInputs<'a> {
 impl TakeoverParts {
     pub(crate) fn new(node_id: &str, parts: &TakeoverInputs<'_>) -> anyhow::Result<Self> {
         let settings = parts.settings.load_full();
-        let mut takeover = Self::default();
-        if settings.cluster.is_server() && !settings.takeover.datacenters.is_empty() {
-            let connect = |(name, api): (&DatacenterName, _)| {
-                Ok((
-                    name.clone(),
-                    create_clients(api).with_context(|| format!("takeover.datacenter {:?}", name.as_str()))?,
-                ))
-            };
-            let datacenters: anyhow::Result<Vec<_>> = settings.takeover.datacenters.iter().map(connect).collect();
-            let mut datacenters = ConsulDatacenters::new(datacenters?);
-            if let RunningRole::Server(server, Some(federation)) = parts.role.clone() {
-                let replica = server.replica.clone();
-                datacenters = datacenters.with_links(move |other| federation.link_readiness(&replica, other));
-            }
-            takeover.datacenters = Some(Arc::new(datacenters));
-        }
+        let own_agent = settings.takeover.agent.as_ref();
+        let connect = |agent: &ConsulAgentSettings| {
+            create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")
+        };
+        let consul = own_agent.map(connect).transpose()?;
+        let datacenters = consul_datacenters(&settings, parts.role, consul.as_ref())?;
+        let mut takeover = Self { datacenters, ..Self::default() };
 
         let pool = parts.lan_pool.clone();
         let find = move |name: &str| find_member(&pool, name);
-        let Some(agent) = &settings.takeover.agent else {
+        let Some((agent, consul)) = own_agent.zip(consul) else {
             if let RunningRole::Server(server, _) = parts.role {
                 takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), None, find)));
             }
             return Ok(takeover);
         };
-        let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
         if let Err(error) = parts.tokens.note_consul_token(&agent.data_dir) {
             tracing::warn!(error = format!("{error:#}"), "failed to read the tokens of Consul's agent");
         }
@@ -101,9 +91,12 @@ impl TakeoverParts {
             reloaded: ArcSwapOption::empty(),
             compared: ArcSwapOption::empty(),
         });
-        takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
+        let participant = Arc::new(TakeoverParticipant::new(ParticipantConfig {
             node: settings.identity.name.to_string(),
             node_id: node_id.to_owned(),
+            datacenter: settings.datacenter.clone(),
+            primary: settings.primary_datacenter.clone(),
+            has_enrollment: settings.tls.trust.is_enrolled(),
             consul: consul.clone(),
             consul_data_dir: agent.data_dir.clone(),
             own_ports: [&network.http, &network.https, &network.dns]
@@ -117,12 +110,12 @@ impl TakeoverParts {
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),
             host: host.clone(),
-        })));
-        if let RunningRole::Server(server, _) = parts.role {
+        }));
+        takeover.participant = Some(participant.clone());
+        if let (RunningRole::Server(server, federation), Some(datacenters)) = (parts.role, &takeover.datacenters) {
             let pool = parts.lan_pool.clone();
             let ca_store = if parts.security.builtin_ca.is_none() { server.agent_ca.clone() } else { None };
             let tokens = parts.tokens.clone();
-            let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
             let role = parts.role.clone();
             let tagged = parts.lan_pool.clone();
             let live = parts.settings.clone();
@@ -130,8 +123,9 @@ impl TakeoverParts {
                 has_own_https_issuer: Box::new(move || ca_store.as_ref().is_some_and(|store| !store.has_imported_ca())),
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
-                consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
-                acl_source: if can_replicate { takeover.datacenters.clone() } else { None },
+                datacenters: datacenters.clone(),
+                wan: federation.as_ref().map(|it| Arc::new(it.takeover_wan(&server.replica)) as Arc<dyn TakeoverWan>),
+                participant,
                 replication_token: Box::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned()),
                 agent_secret: Box::new(move || host.agent_secret()),
                 authorizer: parts.role.authorizer(),
@@ -149,6 +143,37 @@ impl TakeoverParts {
     pub(crate) fn status(&self) -> TakeoverStatus {
         TakeoverStatus(self.participant.clone())
     }
+}
+
+/// Returns a server's routes to the datacenters that may run Consul, if it has any.
+fn consul_datacenters(
+    settings: &Settings,
+    role: &RunningRole,
+    own_agent: Option<&ConsulApi>,
+) -> anyhow::Result<Option<Arc<ConsulDatacenters>>> {
+    let RunningRole::Server(server, federation) = role else { return Ok(None) };
+    if own_agent.is_none() && settings.takeover.datacenters.is_empty() {
+        return Ok(None);
+    }
+    let mut listed = Vec::new();
+    for (name, api) in &settings.takeover.datacenters {
+        let agents = create_clients(api).with_context(|| format!("takeover.datacenter {:?}", name.as_str()))?;
+        listed.push((name.clone(), agents));
+    }
+    let mut datacenters = ConsulDatacenters::new(listed);
+    if let Some(consul) = own_agent {
+        let replica = server.replica.clone();
+        let is_finished = move || replica.takeover().is_finished;
+        let primary = settings.primary_datacenter.clone();
+        let own = OwnConsul::new(settings.datacenter.clone(), primary, consul.clone(), is_finished);
+        datacenters = datacenters.with_own_consul(own);
+    }
+    let Some(federation) = federation else { return Ok(Some(Arc::new(datacenters))) };
+    let replica = server.replica.clone();
+    let observed = federation.clone();
+    let datacenters = Arc::new(datacenters.with_links(move |other| observed.link_readiness(&replica, other)));
+    federation.set_consul_datacenters(&datacenters);
+    Ok(Some(datacenters))
 }
 
 fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {

@@ -194,6 +194,12 @@ impl ConsulApi {
         self.call(Method::GET, target, Some(token), Bytes::new()).await
     }
 
+    /// Returns `false` if Consul says that its ACLs are disabled.
+    pub(crate) async fn has_acls(&self) -> bool {
+        let response = self.get("/v1/acl/token/self", &TokenSecret::ANONYMOUS).await;
+        !response.is_err_and(|failure| failure.status == Some(StatusCode::UNAUTHORIZED))
+    }
+
     /// Returns the `X-Consul-Index` of a read, which may find nothing.
     pub(crate) async fn index_of(&self, target: &str, token: &TokenSecret) -> Result<u64, String> {
         let mut request = Request::get(target).body(Body::empty()).map_err(|error| error.to_string())?;

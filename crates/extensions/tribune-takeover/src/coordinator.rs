@@ -3,6 +3,7 @@
 //! Jobs are not replicated. A leader that finds a pause without a job ends it, in favor of the registry in charge.
 
 mod attempt;
+mod barrier;
 mod callers;
 mod coverage;
 mod dependents;
@@ -14,6 +15,7 @@ mod refresh_token;
 mod remote_writes;
 mod replicated_keys;
 mod run;
+mod sites;
 mod undo;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +30,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
-use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRisk};
+use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverPlan, TakeoverRisk};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_core::{
@@ -40,10 +42,15 @@ use tribune_raft::{LeaderDuty, LeaderTerm, RaftRole, Replica};
 use crate::consul_api::ConsulApi;
 use crate::datacenters::ConsulDatacenters;
 use crate::marker::TakeoverMarker;
-use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
+use crate::messages::{
+    AgentInstruction, AgentReport, LeaderCall, LeaderReply, OperatorCall, TakeoverMember, TakeoverRequest,
+};
+use crate::participant::TakeoverParticipant;
 use attempt::TakeoverAttempt;
 use callers::NameReservations;
 use refresh::ConsulRefresher;
+use sites::AnnouncedAddresses;
+pub use sites::{TakeoverWan, announce_to_primary};
 
 /// Maximum number of finished jobs that can still be read.
 const JOBS_MAX: usize = 8;
@@ -70,9 +77,11 @@ pub struct CoordinatorConfig {
     /// The name of the primary datacenter.
     pub primary: DatacenterName,
     /// The other datacenters that are reached through Consul's API.
-    pub consul_datacenters: Vec<DatacenterName>,
-    /// The clients for those, if this server can replicate ACLs.
-    pub acl_source: Option<Arc<ConsulDatacenters>>,
+    pub datacenters: Arc<ConsulDatacenters>,
+    /// `None` unless this server can federate, and so replicate ACLs.
+    pub wan: Option<Arc<dyn TakeoverWan>>,
+    /// Passes the calls of other datacenters on to the leader.
+    pub participant: Arc<TakeoverParticipant>,
     /// Returns `acl.tokens.replication`.
     pub replication_token: Box<dyn Fn() -> Option<TokenSecret> + Send + Sync>,
     /// Returns the token that is most likely to have `node:read` on the Consul agent on this host.
@@ -106,6 +115,7 @@ pub struct TakeoverCoordinator {
     job_added: Notify,
     find_member: MemberFinder,
     names: Mutex<NameReservations>,
+    announced: Mutex<AnnouncedAddresses>,
 }
 
 type MemberFinder = Box<dyn Fn(&str) -> Option<TakeoverMember> + Send + Sync>;
@@ -121,6 +131,8 @@ struct JobQueue {
     waiting: Option<JobRequest>,
     /// The token with which the newest job was requested.
     requester: Option<TokenSecret>,
+    /// When the command has last asked about a job.
+    last_read: Option<Instant>,
 }
 
 struct JobRequest {
@@ -129,6 +141,7 @@ struct JobRequest {
     token: TokenSecret,
     /// The secret of a server's operator, if that has requested the job. `token` is then the anonymous one.
     operator: Option<TokenSecret>,
+    plan: TakeoverPlan,
 }
 
 /// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader.
@@ -145,7 +158,7 @@ impl LeaderDuty for TakeoverCoordinator {
         // A job whose token was still being checked when an earlier term ended must not start now.
         self.finish_job(Err(LEADER_CHANGED.to_owned()));
         Box::pin(async move {
-            tokio::join!(Box::pin(self.run_jobs(term)), Box::pin(self.watch_key_sources(term)));
+            tokio::join!(Box::pin(self.run_jobs(term)), self.keep_announcing(), Box::pin(self.watch_key_sources(term)));
         })
     }
 
@@ -176,6 +189,7 @@ impl TakeoverCoordinator {
             job_added,
             find_member: Box::new(find_member),
             names: Mutex::default(),
+            announced: Mutex::default(),
         }
     }
 
@@ -284,6 +298,7 @@ impl TakeoverCoordinator {
         self.update_job(|job| {
             result.as_ref().err().into_iter().for_each(|error| warn!(error, "takeover job failed"));
             job.done = true;
+            job.waits_at = None;
             job.error = result.err();
         });
     }
@@ -316,19 +331,21 @@ impl TakeoverCoordinator {
                     self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
                 }
                 LeaderCall::Start { action, accepted, token } => {
-                    match self.start_job(JobRequest::new(action, accepted, token, role)).await {
-                        Ok(job) => LeaderReply::Job(job),
-                        Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
-                    }
+                    let call = OperatorCall::Start { action, accepted, token, plan: TakeoverPlan::default() };
+                    self.operate(call, role, false).await
                 }
                 LeaderCall::FindOutdated { node, instances, checks } => match self.replica.confirmed_state().await {
                     Ok(state) => find_outdated(&state, &node, instances, checks),
                     Err(_) => LeaderReply::NotLeader,
                 },
                 LeaderCall::ReadJob { id } => self.read_job(&id),
-                LeaderCall::CancelJob { id } => {
-                    self.update_job(|job| job.canceled |= job.id == id);
-                    self.read_job(&id)
+                LeaderCall::CancelJob { id } => self.operate(OperatorCall::CancelJob { id }, role, false).await,
+                LeaderCall::ToSite { datacenter, call } => Box::pin(self.operate_in(datacenter, call, role)).await,
+                LeaderCall::FromSite { datacenter, call } if role == PeerRole::Server => {
+                    Box::pin(self.serve_site(datacenter, call)).await
+                }
+                LeaderCall::FromSite { .. } => {
+                    LeaderReply::Refused(403, "only a server can speak for another datacenter".to_owned())
                 }
             }
         })
@@ -341,7 +358,11 @@ impl TakeoverCoordinator {
     }
 
     fn read_job(&self, id: &str) -> LeaderReply {
-        let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
+        let mut jobs = self.jobs.lock();
+        let job = jobs.recent.iter().find(|job| job.id == id).cloned();
+        if job.as_ref().is_some_and(|job| !job.done) {
+            jobs.last_read = Some(Instant::now());
+        }
         job.map_or_else(|| LeaderReply::Refused(404, LEADER_CHANGED.to_owned()), LeaderReply::Job)
     }
 
@@ -366,18 +387,14 @@ impl TakeoverCoordinator {
         }
     }
 
-    async fn start_job(&self, request: JobRequest) -> Result<TakeoverJob, (StatusCode, String)> {
+    async fn start_job(&self, request: JobRequest, is_authorized: bool) -> Result<TakeoverJob, (StatusCode, String)> {
         let Some(config) = &self.config else {
             return Err((StatusCode::CONFLICT, "the leader has no takeover block".to_owned()));
         };
         let state = self.replica.takeover();
         require_possible(request.action, state).map_err(|reason| (StatusCode::CONFLICT, reason))?;
-        match state.registry {
-            ActiveRegistry::Tribune if let Some(secret) = &request.operator => {
-                config.authorize_operator(secret).await?
-            }
-            ActiveRegistry::Tribune => config.authorize_in_tribune(&request.token).await?,
-            ActiveRegistry::Consul => config.authorize_in_consul(&request.token).await?,
+        if !is_authorized {
+            self.authorize(config, &request).await?;
         }
 
         let mut jobs = self.jobs.lock();
@@ -390,8 +407,19 @@ impl TakeoverCoordinator {
         jobs.recent.push_front(job.clone());
         jobs.recent.truncate(JOBS_MAX);
         jobs.waiting = Some(request);
+        jobs.last_read = Some(Instant::now());
         self.job_added.notify_one();
         Ok(job)
+    }
+
+    /// Checks an operator's token with the registry in charge.
+    async fn authorize(&self, config: &CoordinatorConfig, request: &JobRequest) -> Result<(), (StatusCode, String)> {
+        let token = &request.token;
+        match self.replica.takeover().registry {
+            ActiveRegistry::Tribune if let Some(secret) = &request.operator => config.authorize_operator(secret).await,
+            ActiveRegistry::Tribune => config.authorize_in_tribune(token).await,
+            ActiveRegistry::Consul => config.authorize_in_consul(token).await,
+        }
     }
 }
 

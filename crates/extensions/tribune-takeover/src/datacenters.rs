@@ -1,10 +1,12 @@
 //! Requests to other datacenters that still run Consul, through their HTTP API and with the caller's token.
 //!
-//! A listed datacenter is reached in this way until its link can replace that, and again after its `undo`.
+//! A datacenter is reached in this way until its link can replace that, and again after its `undo`. Unless it is
+//! *listed* in `takeover.datacenter`, the API is that of the Consul agent on this host.
 
 mod acls;
+mod own_consul;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,6 +19,7 @@ use http::{StatusCode, Uri};
 use moka::future::Cache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
+use tribune_api::headers::RESULTS_FILTERED;
 use tribune_api::query_parameters::{PercentEncoded, QueryParameters, is_likely_blocking};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_core::acl::TokenSecret;
@@ -29,6 +32,7 @@ use crate::gate::is_read;
 use crate::marker::TakeoverMarker;
 
 pub use acls::{ConsulAclReader, ConsulAclUpdate};
+pub use own_consul::OwnConsul;
 
 /// Limits on a request body, which is buffered so that another address can be tried. Snapshots are not forwarded.
 const BODY_BYTES_MAX: usize = 8 << 20;
@@ -59,7 +63,7 @@ const LINK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time between the first request that fails because of an `undo`, and the refused link that reveals it.
 const UNDO_NOTICE_MAX: Duration = Duration::from_secs(3);
 
-/// How far the link to a listed datacenter can replace its HTTP API.
+/// How far the link to a datacenter can replace its HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkReadiness {
     /// This server has no state yet.
@@ -76,7 +80,10 @@ type LinkObserver = Box<dyn Fn(&DatacenterName) -> LinkReadiness + Send + Sync>;
 
 /// The datacenters that still run Consul.
 pub struct ConsulDatacenters {
-    datacenters: BTreeMap<DatacenterName, ConsulAgents>,
+    listed: BTreeMap<DatacenterName, ConsulAgents>,
+    own_consul: Option<OwnConsul>,
+    /// When the link to each datacenter was last seen not to be ready.
+    unlinked_at: Mutex<BTreeMap<DatacenterName, Instant>>,
     lookups: Cache<(DatacenterName, Topic, TokenSecret), Arc<State>>,
     links: LinkObserver,
 }
@@ -86,11 +93,13 @@ struct ConsulAgents {
     agents: Vec<ConsulApi>,
     /// The agent to try first: the one after the last that failed.
     preferred: AtomicUsize,
-    /// When the link to the datacenter was last seen not to be ready.
-    unlinked_at: Mutex<Option<Instant>>,
 }
 
 impl ConsulAgents {
+    fn new(agents: Vec<ConsulApi>) -> Self {
+        Self { agents, preferred: AtomicUsize::new(0) }
+    }
+
     /// Calls `send` for one agent after the other, until there is a response or it may have had an effect.
     async fn try_each<'a, T, F>(
         &'a self,
@@ -123,15 +132,14 @@ impl ConsulAgents {
 }
 
 impl ConsulDatacenters {
-    /// Creates the set from the agents of each datacenter.
-    pub fn new(datacenters: impl IntoIterator<Item = (DatacenterName, Vec<ConsulApi>)>) -> Self {
-        let entry = |(name, agents)| {
-            (name, ConsulAgents { agents, preferred: AtomicUsize::new(0), unlinked_at: Mutex::default() })
-        };
+    /// Creates the set from the agents of each listed datacenter.
+    pub fn new(listed: impl IntoIterator<Item = (DatacenterName, Vec<ConsulApi>)>) -> Self {
         let weigh = |_: &_, state: &Arc<State>| u32::try_from(state.record_count() + 1).unwrap_or(u32::MAX);
         let lookups = Cache::builder().max_capacity(CACHED_RECORDS_MAX).weigher(weigh).time_to_live(LOOKUP_TTL).build();
         Self {
-            datacenters: datacenters.into_iter().map(entry).collect(),
+            listed: listed.into_iter().map(|(name, agents)| (name, ConsulAgents::new(agents))).collect(),
+            own_consul: None,
+            unlinked_at: Mutex::default(),
             lookups,
             links: Box::new(|_| LinkReadiness::Absent),
         }
@@ -143,25 +151,71 @@ impl ConsulDatacenters {
         Self { links: Box::new(links), ..self }
     }
 
-    /// Notes when each link becomes ready, even if no request asks. Never returns.
-    pub async fn observe_links(&self) {
-        loop {
-            for name in self.datacenters.keys() {
-                let uses_api = f64::from(u8::from(self.contains(name)));
-                metrics::gauge!("tribune.takeover.forwarding", "datacenter" => name.to_string()).set(uses_api);
+    /// Also reaches the datacenters that the Consul agent on this host knows. [`Self::observe_links`] must run.
+    #[must_use]
+    pub fn with_own_consul(self, own_consul: OwnConsul) -> Self {
+        Self { own_consul: Some(own_consul), ..self }
+    }
+
+    /// Learns of datacenters, and notes when each link becomes ready, even if no request asks. Calls `await_link` for
+    /// those that still need one. Never returns.
+    pub async fn observe_links(&self, await_link: impl Fn(&DatacenterName)) {
+        let learning = async {
+            if let Some(own) = &self.own_consul {
+                own.keep_learning().await;
             }
-            sleep(LINK_POLL_INTERVAL).await;
+        };
+        let observing = async {
+            loop {
+                for name in self.known() {
+                    let uses_api = self.contains(&name);
+                    let gauge = metrics::gauge!("tribune.takeover.forwarding", "datacenter" => name.to_string());
+                    gauge.set(f64::from(u8::from(uses_api)));
+                    if uses_api {
+                        await_link(&name);
+                    }
+                }
+                sleep(LINK_POLL_INTERVAL).await;
+            }
+        };
+        tokio::join!(Box::pin(learning), observing);
+    }
+
+    /// Asks Consul for its datacenters now. A failure leaves those that are known.
+    pub(crate) async fn learn(&self) {
+        if let Some(own) = &self.own_consul {
+            let _ = own.learn().await;
         }
     }
 
-    /// Returns whether a datacenter is listed, however it is reached now.
-    pub fn is_listed(&self, datacenter: &DatacenterName) -> bool {
-        self.datacenters.contains_key(datacenter)
+    /// Returns whether a datacenter runs Consul or may go back to it, however it is reached now.
+    pub fn may_run_consul(&self, datacenter: &DatacenterName) -> bool {
+        self.agents_of(datacenter).is_ok()
     }
 
-    /// Returns the datacenters that are listed.
-    pub fn names(&self) -> impl Iterator<Item = &DatacenterName> {
-        self.datacenters.keys()
+    /// Returns whether a datacenter is not listed, and may be in Consul's federation.
+    pub(crate) fn may_be_migrating(&self, datacenter: &DatacenterName) -> bool {
+        !self.listed.contains_key(datacenter) && self.own_consul.as_ref().is_some_and(|own| own.may_know(datacenter))
+    }
+
+    /// Returns the datacenters in `takeover.datacenter`.
+    pub(crate) fn listed(&self) -> Vec<DatacenterName> {
+        self.listed.keys().cloned().collect()
+    }
+
+    /// Returns the datacenters whose requests go to the Consul agent on this host now.
+    pub(crate) fn reached_through_own_consul(&self) -> Vec<DatacenterName> {
+        let learned = self.own_consul.iter().flat_map(OwnConsul::names);
+        learned.filter(|name| !self.listed.contains_key(name) && self.contains(name)).collect()
+    }
+
+    /// Returns the datacenters that are listed, or reached through the Consul agent on this host.
+    pub fn names(&self) -> Vec<DatacenterName> {
+        [self.listed(), self.reached_through_own_consul()].concat()
+    }
+
+    fn known(&self) -> BTreeSet<DatacenterName> {
+        self.own_consul.iter().flat_map(OwnConsul::names).chain(self.listed()).collect()
     }
 
     /// Returns whether a datacenter has gone back to Consul, after a request over its link has failed with `status`.
@@ -177,13 +231,17 @@ impl ConsulDatacenters {
         true
     }
 
-    /// Describes how each listed datacenter is reached now, by name.
+    /// Describes how each datacenter is reached now, by name.
     pub fn routes(&self) -> BTreeMap<String, String> {
-        let route = |name: &DatacenterName| if self.contains(name) { "its HTTP API" } else { "a link" };
-        self.datacenters.keys().map(|name| (name.to_string(), route(name).to_owned())).collect()
+        let route = |name: &DatacenterName| match (self.contains(name), self.listed.contains_key(name)) {
+            (true, true) => "its HTTP API",
+            (true, false) => "the idle Consul",
+            (false, _) => "a link",
+        };
+        self.known().iter().map(|name| (name.to_string(), route(name).to_owned())).collect()
     }
 
-    /// Forwards a request that names `datacenter` in `?dc=`.
+    /// Forwards a request to `datacenter`. Call it through [`Self::send_unless_linked`].
     pub fn forward<'a>(&'a self, datacenter: &'a DatacenterName, request: Request) -> BoxFuture<'a, Response> {
         Box::pin(async move {
             metrics::counter!("tribune.takeover.forwarded").increment(1);
@@ -193,9 +251,8 @@ impl ConsulDatacenters {
                 if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
             let (mut head, body) = request.into_parts();
             set_token(&mut head.headers, &token);
-            if let Some(uri) = with_dc_for_peer(&head.uri, datacenter) {
-                head.uri = uri;
-            }
+            head.uri = with_dc(&head.uri, datacenter);
+            let is_listed = self.listed.contains_key(datacenter);
 
             let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
                 Ok(body) => body,
@@ -203,7 +260,12 @@ impl ConsulDatacenters {
             };
             let forwarded = async {
                 let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
-                self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| forward_to(agent, request())).await
+                let agents = self.agents_of(datacenter)?;
+                if is_listed {
+                    agents.try_each(may_repeat, limit, |agent| forward_to(agent, request())).await
+                } else {
+                    agents.try_each(may_repeat, limit, |agent| agent.forward(request())).await
+                }
             };
             forwarded.await.unwrap_or_else(|reason| {
                 (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {reason}"))
@@ -212,8 +274,10 @@ impl ConsulDatacenters {
         })
     }
 
-    fn agents_of(&self, datacenter: &DatacenterName) -> Result<&ConsulAgents, String> {
-        self.datacenters.get(datacenter).ok_or_else(|| "it is not listed in takeover.datacenter".to_owned())
+    fn agents_of(&self, datacenter: &DatacenterName) -> Result<&ConsulAgents, &'static str> {
+        let own = || self.own_consul.as_ref().filter(|own| own.knows(datacenter) != Some(false));
+        let agents = self.listed.get(datacenter).or_else(|| Some(&own()?.agents));
+        agents.ok_or("Consul does not know it, and it is not listed in takeover.datacenter")
     }
 
     async fn look_up(
@@ -231,21 +295,39 @@ impl ConsulDatacenters {
         let target = format!("/v1/{path}/{}?stale&dc={datacenter}", PercentEncoded(name.as_str()));
         let response =
             self.agents_of(datacenter)?.try_each(true, LOOKUP_TIMEOUT, |agent| agent.get(&target, token)).await?;
-        convert(response.body()).map(Arc::new)
+        let state: State = convert(response.body())?;
+        // Consul does not know the token of a host, or any other that is local here, so such a lookup is anonymous.
+        if state.record_count() == 0
+            && *token == TokenSecret::ANONYMOUS
+            && response.headers().get(RESULTS_FILTERED).is_some_and(|value| value == "true")
+        {
+            return Err(format!("Consul in {datacenter} hides it from the anonymous token; use a global token"));
+        }
+        Ok(Arc::new(state))
     }
 }
 
 impl ForeignCatalogs for ConsulDatacenters {
     fn contains(&self, datacenter: &DatacenterName) -> bool {
-        let Some(listed) = self.datacenters.get(datacenter) else { return false };
+        let is_known = match &self.own_consul {
+            Some(own) if !self.listed.contains_key(datacenter) => own.knows(datacenter),
+            _ => Some(self.listed.contains_key(datacenter)),
+        };
+        if is_known == Some(false) {
+            return false;
+        }
         match (self.links)(datacenter) {
             // A restart must not delay the use of a link, or of the mirror in a partition.
             LinkReadiness::Unknown => true,
+            // Until Consul has listed its datacenters, none may be reported as absent.
+            LinkReadiness::Absent | LinkReadiness::AwaitsAcls if is_known.is_none() => true,
             LinkReadiness::Absent | LinkReadiness::AwaitsAcls => {
-                *listed.unlinked_at.lock() = Some(Instant::now());
+                self.unlinked_at.lock().insert(datacenter.clone(), Instant::now());
                 true
             }
-            LinkReadiness::Ready => listed.unlinked_at.lock().is_some_and(|at| at.elapsed() < LINK_SETTLE_TIME),
+            LinkReadiness::Ready => {
+                self.unlinked_at.lock().get(datacenter).is_some_and(|at| at.elapsed() < LINK_SETTLE_TIME)
+            }
         }
     }
 
@@ -282,12 +364,15 @@ fn idle_consul_failure() -> ConsulFailure {
     ConsulFailure { status: None, is_unsent: true, text: text.to_owned() }
 }
 
-/// Replaces `?peer` with `?dc`, because Consul would look for a cluster peering. Returns `None` without a `?peer`.
-fn with_dc_for_peer(uri: &Uri, datacenter: &DatacenterName) -> Option<Uri> {
-    let mut query = QueryParameters::parse(uri.query()?).ok().filter(|query| query.get("peer").is_some())?;
+/// Names `datacenter` in `?dc` alone, because Consul would look for a cluster peering of the name in `?peer`.
+fn with_dc(uri: &Uri, datacenter: &DatacenterName) -> Uri {
+    let Ok(mut query) = QueryParameters::parse(uri.query().unwrap_or_default()) else { return uri.clone() };
+    if query.get("peer").is_none() && query.get("dc") == Some(datacenter.as_str()) {
+        return uri.clone();
+    }
     DATACENTER_PARAMETERS.into_iter().for_each(|name| query.remove(name));
     query.push("dc", datacenter.as_str());
-    format!("{}?{query}", uri.path()).parse().ok()
+    format!("{}?{query}", uri.path()).parse().unwrap_or_else(|_| uri.clone())
 }
 
 #[cfg(test)]

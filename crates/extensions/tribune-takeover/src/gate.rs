@@ -51,16 +51,20 @@ impl RequestGate {
     /// Waits until requests are not held, and returns the registry that a write must go to.
     pub(crate) async fn admit_write(&self) -> (ActiveRegistry, AdmittedWrite<'_>) {
         loop {
-            // Count first. A pause that begins later then waits for this write, and an earlier one is seen below.
-            self.writes.send_modify(|writes| *writes += 1);
-            let admitted = AdmittedWrite(self);
-            let route = self.route();
-            if !route.paused {
-                return (route.registry, admitted);
+            if let Some(admission) = self.try_admit_write() {
+                return admission;
             }
-            drop(admitted);
             self.wait_for(|route| !route.paused).await;
         }
+    }
+
+    /// Like [`Self::admit_write`], but returns `None` while requests are held.
+    pub(crate) fn try_admit_write(&self) -> Option<(ActiveRegistry, AdmittedWrite<'_>)> {
+        // Count first. A pause that begins later then waits for this write, and an earlier one is seen below.
+        self.writes.send_modify(|writes| *writes += 1);
+        let admitted = AdmittedWrite(self);
+        let route = self.route();
+        (!route.paused).then_some((route.registry, admitted))
     }
 
     /// Holds new requests, and returns once all admitted writes have ended.

@@ -14,6 +14,9 @@
 //! its host (the *hand-back*), and the leader copies the rest. In a *survey*, all agents copy their registrations to
 //! the other registry and report, without holding requests. Each warning is a `TakeoverRisk`, which only its own name
 //! accepts.
+//!
+//! No write may reach the idle Consul of another datacenter (`remote_guard`), so all enrolled datacenters switch within
+//! the time for which their agents hold such writes. The operator's command releases each job at its *barriers*.
 
 mod consul_api;
 mod data_dir;
@@ -23,6 +26,7 @@ mod names;
 mod newer_fields;
 mod old_events;
 mod registrations;
+mod remote_guard;
 
 mod gate;
 mod idle_copy;
@@ -36,11 +40,11 @@ mod proxy;
 mod coordinator;
 
 pub use consul_api::{ConsulApi, ConsulEndpoint};
-pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
+pub use coordinator::{CoordinatorConfig, TakeoverCoordinator, TakeoverWan, announce_to_primary};
 pub use data_dir::{encode_registrations, read_registrations};
-pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkReadiness};
+pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkReadiness, OwnConsul};
 pub use idle_copy::IdleCopyGuard;
-pub use messages::{TakeoverMember, TakeoverRequest};
+pub use messages::{SiteRequest, TakeoverMember, TakeoverRequest};
 pub use operator::{OperatorCredential, is_forwarded_for_operator};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};
 pub use proxy::without_wait;

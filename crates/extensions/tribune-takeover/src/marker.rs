@@ -1,12 +1,14 @@
 //! The marker that a switch leaves in Consul, for agents that cannot ask a leader and servers that have lost their log.
 //!
 //! ```text
-//!   absent ◀──▶ switching ◀──▶ switched
+//!   absent ◀──▶ announced ──▶ switching ◀──▶ switched
+//!      ▲                          │
+//!      ╰──────────────────────────╯
 //! ```
 //!
 //! It is a prepared query, because anyone may execute one and see its service's name, but only a privileged token may
 //! change it. It says "switching" from before a pause until the log has the outcome, so a crash can leave it
-//! inconclusive, but not wrong.
+//! inconclusive, but not wrong. An announcement concerns only other datacenters, and counts as absent for all else.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +30,7 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The services that the query names. None exists.
+const ANNOUNCED: &str = "tribune-will-switch";
 const SWITCHING: &str = "tribune-is-switching";
 const SWITCHED: &str = "tribune-is-in-charge";
 
@@ -44,6 +47,16 @@ pub(crate) enum TakeoverMarker {
     /// Only Tribune's log knows.
     Switching,
     /// Tribune is in charge.
+    Switched,
+}
+
+/// The marker as it concerns requests from other datacenters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SwitchPhase {
+    Absent,
+    /// Consul is in charge, and will be until the marker has changed again.
+    Announced,
+    Switching,
     Switched,
 }
 
@@ -87,12 +100,26 @@ impl ConsulApi {
         self.execute_marker(&format!("consistent&dc={}", PercentEncoded(datacenter))).await
     }
 
-    /// Returns the current markers of all datacenters in Consul's federation but `own`.
-    pub(crate) async fn read_remote_markers(&self, own: &str) -> Result<RemoteMarkers, String> {
+    /// Returns the current phase of another datacenter, or of this one.
+    pub(crate) async fn read_phase(&self, datacenter: Option<&str>) -> Result<SwitchPhase, String> {
+        match datacenter {
+            Some(datacenter) => self.execute_phase(&format!("consistent&dc={}", PercentEncoded(datacenter))).await,
+            None => self.execute_phase("consistent").await,
+        }
+    }
+
+    /// Returns the names of all datacenters in Consul's federation but `own`.
+    pub(crate) async fn other_datacenters(&self, own: &str) -> Result<Vec<String>, String> {
         let listed = timeout(MARKER_TIMEOUT, self.get("/v1/catalog/datacenters", &TokenSecret::ANONYMOUS)).await;
         let response = listed.or(Err(NO_RESPONSE))??;
         let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
         others.retain(|name| name != own);
+        Ok(others)
+    }
+
+    /// Returns the current markers of all datacenters in Consul's federation but `own`.
+    pub(crate) async fn read_remote_markers(&self, own: &str) -> Result<RemoteMarkers, String> {
+        let others = self.other_datacenters(own).await?;
         let mut reads = Vec::new();
         for name in &others {
             reads.push(self.read_marker_of(name));
@@ -108,11 +135,20 @@ impl ConsulApi {
     }
 
     async fn execute_marker(&self, query: &str) -> Result<TakeoverMarker, String> {
+        Ok(match self.execute_phase(query).await? {
+            SwitchPhase::Absent | SwitchPhase::Announced => TakeoverMarker::Absent,
+            SwitchPhase::Switching => TakeoverMarker::Switching,
+            SwitchPhase::Switched => TakeoverMarker::Switched,
+        })
+    }
+
+    async fn execute_phase(&self, query: &str) -> Result<SwitchPhase, String> {
         Ok(match self.marker_service(query).await?.as_deref() {
-            Some(SWITCHING) => TakeoverMarker::Switching,
-            Some(SWITCHED | FINISHED) => TakeoverMarker::Switched,
+            Some(ANNOUNCED) => SwitchPhase::Announced,
+            Some(SWITCHING) => SwitchPhase::Switching,
+            Some(SWITCHED | FINISHED) => SwitchPhase::Switched,
             // Any other service comes from a template that has matched the name.
-            _ => TakeoverMarker::Absent,
+            _ => SwitchPhase::Absent,
         })
     }
 
@@ -133,6 +169,10 @@ impl ConsulApi {
             TakeoverMarker::Switched => Some(SWITCHED),
         };
         self.set_marker_service(service, token).await
+    }
+
+    pub(crate) async fn announce_switch(&self, token: &TokenSecret) -> Result<(), String> {
+        self.set_marker_service(Some(ANNOUNCED), token).await
     }
 
     pub(crate) async fn mark_finished(&self, token: &TokenSecret) -> Result<(), String> {

@@ -21,9 +21,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_api::takeover::{TakeoverRisk, TakeoverRoute};
-use tribune_core::CallError;
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{CallError, DatacenterName};
 use tribune_local::{FIRST_RESULT_WAIT, ImportedRegistrations, LocalAgent, RegistrationOrigin, SyncToken};
 use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_rpc::RetryClass;
@@ -106,6 +106,12 @@ pub struct ParticipantConfig {
     pub node: String,
     /// This node's ID.
     pub node_id: String,
+    /// The name of this datacenter.
+    pub datacenter: DatacenterName,
+    /// The datacenter to which Consul forwards changes to global ACL objects.
+    pub primary: DatacenterName,
+    /// Whether this host was set up by `init` or `join`, so that its commands can span datacenters.
+    pub has_enrollment: bool,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
     /// Its data directory.

@@ -1,5 +1,6 @@
 //! Routes client requests to the registry in charge, and serves `/v1/tribune/takeover`.
 
+mod operator_request;
 mod proxied_request;
 
 use std::pin::{Pin, pin};
@@ -13,22 +14,22 @@ use http::request::Parts;
 use http::{Extensions, Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
-use tribune_api::QueryParameters;
 use tribune_api::query_parameters::{remove_false_flags, routed_path};
 use tribune_api::routes::{ApiRoute, RouteKind};
-use tribune_api::takeover::{TakeoverAction, TakeoverRisk, TakeoverRoute};
+use tribune_api::takeover::TakeoverRoute;
 use tribune_core::Authority;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
 
+use self::operator_request::parse_operator_request;
 use self::proxied_request::ProxiedRequest;
 use crate::consul_api::{request_token, set_token};
 use crate::idle_copy::idle_refusal;
-use crate::messages::{LeaderCall, LeaderReply};
-use crate::operator::requester_of;
+use crate::messages::{LeaderCall, LeaderReply, OperatorCall};
 use crate::participant::TakeoverParticipant;
+use crate::remote_guard::{HOLD_TIMEOUT, MARKER_POLL_INTERVAL, key_read_destination};
 
 const API_PATH: &str = "/v1/tribune/takeover";
 
@@ -37,10 +38,7 @@ const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's forma
     Consul's format through Consul's own HTTP port. If both have lost their data, remove the takeover block";
 
 const NEEDS_TOKEN: &str = "Consul is in charge of the other datacenter again, and needs the token, which was not sent; \
-    retry, and list that datacenter in takeover.datacenter";
-
-/// Maximum time for which a request is held: three times the longest pause that a leader allows.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+    retry";
 
 /// Timeout for receiving a body. Except for a snapshot, that happens before the write is admitted, so that a slow
 /// sender does not prevent a pause.
@@ -117,10 +115,15 @@ impl TakeoverParticipant {
     where
         F: Future<Output = Response>,
     {
+        let remote = key_read_destination(&head).filter(|name| name != self.config.datacenter.as_str());
+        let mut hold_end = None;
         loop {
             let route = self.route();
             let is_consul_paused = route.paused && route.registry == ActiveRegistry::Consul;
-            if is_consul_paused && let Some(response) = Box::pin(self.read_in_pause(&head)).await {
+            if is_consul_paused
+                && remote.is_none()
+                && let Some(response) = Box::pin(self.read_in_pause(&head)).await
+            {
                 return response;
             }
             let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
@@ -128,10 +131,17 @@ impl TakeoverParticipant {
                 return held_too_long();
             };
             let read = pin!(self.send_to_registry(registry, Request::from_parts(head.clone(), Body::empty()), serve));
-            if let Some(response) = unless_rerouted(&mut routes, read).await {
+            let response = unless_rerouted(&mut routes, read).await;
+            head.uri = without_wait(&head.uri);
+            let Some(response) = response else { continue };
+            let Some(remote) = remote.as_ref().filter(|_| registry == ActiveRegistry::Consul) else { return response };
+
+            let may_hold = Instant::now() < *hold_end.get_or_insert(Instant::now() + HOLD_TIMEOUT);
+            if !may_hold || !Box::pin(self.config.consul.should_hold_key_read(remote, None)).await {
                 return response;
             }
-            head.uri = without_wait(&head.uri);
+            debug!(dc = remote, "holding a read of keys because its datacenter is switching");
+            sleep(MARKER_POLL_INTERVAL).await;
         }
     }
 
@@ -170,14 +180,46 @@ impl TakeoverParticipant {
     where
         F: Future<Output = Response>,
     {
-        let body: Body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
-            Ok(bytes) => bytes.into(),
+        let body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
+            Ok(bytes) => bytes,
             Err(error) => return (error.status(), error.to_string()).into_response(),
         };
-        let Ok((registry, _admitted)) = timeout(HOLD_TIMEOUT, self.gate.admit_write()).await else {
-            return held_too_long();
-        };
-        self.send_to_registry(registry, Request::from_parts(head, body), serve).await
+        let deadline = Instant::now() + HOLD_TIMEOUT;
+        let consul = &self.config.consul;
+        loop {
+            let Ok((registry, mut routes)) = timeout_at(deadline, self.gate.wait_for(|route| !route.paused)).await
+            else {
+                return held_too_long();
+            };
+            // A pause does not wait for the markers of other datacenters, because those may wait for its end.
+            let mut remote = Vec::new();
+            if registry == ActiveRegistry::Consul {
+                remote = Box::pin(self.remote_destinations(&head, &body)).await;
+                let refusal = tokio::select! {
+                    biased;
+                    _ = routes.changed() => continue,
+                    refusal = Box::pin(consul.wait_until_writable(&remote, deadline)) => refusal,
+                };
+                if let Some(refusal) = refusal {
+                    return refusal;
+                }
+            }
+            let Some(admission) = self.gate.try_admit_write().filter(|(current, _)| *current == registry) else {
+                continue;
+            };
+            let response = self.send_to_registry(registry, Request::from_parts(head, body.into()), serve).await;
+            drop(admission);
+            return Box::pin(consul.confirm_write(&remote, response)).await;
+        }
+    }
+
+    /// Returns the other datacenters whose data a write to Consul may change.
+    async fn remote_destinations(&self, head: &Parts, body: &[u8]) -> Vec<String> {
+        let own = self.config.datacenter.as_str();
+        let primary = Some(self.config.primary.as_str()).filter(|primary| *primary != own);
+        let mut destinations = self.config.consul.write_destinations(head, body, primary).await;
+        destinations.retain(|name| name != own);
+        destinations
     }
 
     async fn route_restore<F>(&self, head: Parts, body: Body, serve: &impl Fn(Request) -> F) -> Response
@@ -257,28 +299,22 @@ impl TakeoverParticipant {
     }
 
     async fn handle_operator_request(&self, path: &str, request: Request) -> Response {
-        let action = TakeoverAction::ALL.into_iter().find(|action| path.strip_prefix('/') == Some(action.as_str()));
-        let method = request.method().clone();
-        let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
-        let call = match (method, action, path.strip_prefix("/jobs/")) {
-            (Method::GET, ..) if path.is_empty() => {
-                let route = self.route();
-                let draining = Some(self.gate.writes_in_flight()).filter(|writes| route.paused && *writes > 0);
-                return json_response(&TakeoverRouteBody { route, draining });
-            }
-            (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
-            (Method::DELETE, _, Some(id)) => LeaderCall::CancelJob { id: id.to_owned() },
-            (Method::PUT, Some(action), _) => {
-                let names = query.iter().flat_map(|query| query.get_all("accept"));
-                match names.map(str::parse).collect::<Result<Vec<TakeoverRisk>, String>>() {
-                    Ok(accepted) => LeaderCall::Start { action, accepted, token: requester_of(&request) },
-                    Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
-                }
-            }
-            _ => return (StatusCode::NOT_FOUND, "no such takeover endpoint").into_response(),
+        if request.method() == Method::GET && path.is_empty() {
+            let route = self.route();
+            let draining = Some(self.gate.writes_in_flight()).filter(|writes| route.paused && *writes > 0);
+            return json_response(&TakeoverRouteBody { route, draining });
+        }
+        let (datacenter, call) = match parse_operator_request(path, &request) {
+            Ok(parsed) => parsed,
+            Err(refusal) => return refusal.into_response(),
         };
-        match self.call_leader(call, OPERATOR_TIMEOUT).await {
+        // The leader of a site with hand-written files may be of a release that does not know this call.
+        if matches!(call, OperatorCall::Describe) && !self.config.has_enrollment {
+            return (StatusCode::NOT_FOUND, "this host was not set up by tribune init or join").into_response();
+        }
+        match self.call_leader(call.into_leader_call(datacenter), OPERATOR_TIMEOUT).await {
             Ok(LeaderReply::Job(job)) => json_response(&job),
+            Ok(LeaderReply::Site(site)) => json_response(&site),
             Ok(LeaderReply::Refused(status, text)) => {
                 (StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), text).into_response()
             }

@@ -3,7 +3,8 @@
 //! Both products read `retry_join_wan`, so the servers know their peers long before a switch. Those would replicate
 //! ACLs and mirror services from a copy that is empty or outdated.
 //!
-//! All WAN traffic passes this one gate.
+//! All WAN traffic passes this one gate, except the calls that enroll a datacenter and coordinate its switch. They
+//! carry no data of the registry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,7 +157,11 @@ fn is_open(state: TakeoverState, is_proxy: bool) -> bool {
 fn admits(state: TakeoverState, is_proxy: bool, call: Option<NodeCall>) -> bool {
     let is_in_grace = state.is_consul_in_charge() && !state.is_paused && !state.is_idle;
     let serves_client = matches!(call, None | Some(NodeCall::Ping | NodeCall::Lookup | NodeCall::Feed));
-    is_open(state, is_proxy) || (is_in_grace && serves_client)
+    let prepares_switch = matches!(
+        call,
+        Some(NodeCall::Authorities | NodeCall::Enroll | NodeCall::ConfirmEnrollment | NodeCall::TakeoverSite)
+    );
+    is_open(state, is_proxy) || prepares_switch || (is_in_grace && serves_client)
 }
 
 #[cfg(test)]
@@ -167,10 +172,11 @@ mod tests {
     fn check(state: TakeoverState, is_proxy: bool, expected: &[Option<NodeCall>]) {
         let admitted: Vec<_> = CALLS.into_iter().filter(|call| admits(state, is_proxy, *call)).collect();
         assert_eq!(admitted, expected);
+        assert!(admits(state, is_proxy, Some(NodeCall::Enroll)), "an invitation works in any state");
     }
 
     const CALLS: [Option<NodeCall>; 5] =
-        [None, Some(NodeCall::Feed), Some(NodeCall::Link), Some(NodeCall::AclCopy), Some(NodeCall::Enroll)];
+        [None, Some(NodeCall::Feed), Some(NodeCall::Link), Some(NodeCall::AclCopy), Some(NodeCall::KvCopy)];
 
     #[test]
     fn a_server_federates_only_while_tribune_is_in_charge() {

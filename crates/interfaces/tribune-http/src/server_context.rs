@@ -37,7 +37,7 @@ impl ServerContext {
     pub(crate) fn keeps_admissions(&self) -> bool {
         // The primary stays listed after its own switch. What is copied from Consul, even after an undo, has no index.
         let is_from_link = self.dc.replica.state().federation().acl_version().is_some_and(|it| it.index.0 > 0);
-        self.is_primary() || (!is_from_link && self.dc.config.consul_datacenters.contains(&self.primary_datacenter()))
+        self.is_primary() || (!is_from_link && self.server.consul_datacenters().contains(&self.primary_datacenter()))
     }
 }
 

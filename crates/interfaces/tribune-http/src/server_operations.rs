@@ -171,6 +171,11 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// such a host, the error names the missing setting.
     fn invitation_endpoint(&self, role: &InvitedRole) -> Result<InvitationEndpoint, OperationError>;
 
+    /// Returns the other datacenters that are reached through Consul's API, or are listed in `takeover.datacenter`.
+    fn consul_datacenters(&self) -> Vec<DatacenterName> {
+        Vec::new()
+    }
+
     /// Returns whether this server was initialized with a management token that it has not written to the log yet.
     /// ACL bootstrap is refused meanwhile.
     fn awaits_setup(&self) -> bool {

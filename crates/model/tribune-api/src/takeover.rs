@@ -84,6 +84,53 @@ impl TakeoverAction {
     }
 }
 
+/// One datacenter of a migration, as its leader describes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TakeoverSite {
+    /// Its name.
+    pub datacenter: String,
+    /// The name of its primary.
+    pub primary: String,
+    /// What its log records.
+    pub route: TakeoverRoute,
+    /// The other datacenters that migrate, and with which it has exchanged CAs through an invitation.
+    pub enrolled: Vec<String>,
+    /// The datacenters that it reaches only through its own Consul.
+    pub unlinked: Vec<String>,
+}
+
+/// What a command that spans datacenters tells each job about the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverPlan {
+    /// The datacenters in which the command runs the same action. If there are any, the job waits at its barriers.
+    pub together: Vec<String>,
+    /// The datacenters in which Tribune's agents stand in front of all hosts.
+    pub covered: Vec<String>,
+}
+
+/// A point at which a job waits for those of other datacenters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeoverBarrier {
+    /// The job has found no obstacle, and no client has noticed it.
+    Prepared,
+    /// The other datacenters hold their writes to this one. Only `run` has this barrier.
+    Announced,
+}
+
+impl TakeoverBarrier {
+    /// All barriers.
+    pub const ALL: [Self; 2] = [Self::Prepared, Self::Announced];
+
+    /// Returns the value of `?release` that names it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prepared => "prepared",
+            Self::Announced => "announced",
+        }
+    }
+}
+
 /// The progress and result of an action.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -99,6 +146,9 @@ pub struct TakeoverJob {
     pub findings: Vec<TakeoverFinding>,
     /// The time from the decision to hold requests until the decision to resume them, in milliseconds.
     pub pause_millis: Option<u64>,
+    /// The barrier at which the job waits to be released.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_at: Option<TakeoverBarrier>,
     /// Whether the operator has asked to stop. The job then fails, unless the switch is already being committed.
     pub canceled: bool,
     /// Whether the job has ended.
@@ -177,7 +227,7 @@ pub enum TakeoverRisk {
     Registrations,
     /// The target does not accept some records.
     RejectedRecords,
-    /// Writes from datacenters that run Consul would be lost.
+    /// Hosts of another datacenter may bypass Tribune's agents, so that their writes would be lost.
     RemoteWrites,
     /// Consul's agent may have outdated service files.
     ServiceFiles,

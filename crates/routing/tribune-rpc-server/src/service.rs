@@ -285,6 +285,7 @@ impl RpcService {
                 | NodeCall::Retire
                 | NodeCall::Takeover
                 | NodeCall::TakeoverCommand
+                | NodeCall::TakeoverSite
                 | NodeCall::Link
                 | NodeCall::Feed
                 | NodeCall::KvCopy

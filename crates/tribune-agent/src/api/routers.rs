@@ -89,7 +89,6 @@ impl ApiRouters {
             seed,
             primary_datacenter: settings.primary_datacenter.clone(),
             acl_resolved_by: name.to_string(),
-            consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
             ..settings.api.clone()
         };
         let of_datacenter =

@@ -110,6 +110,10 @@ impl ServerOperations for ServerApi {
         self.invitations.describe(role)
     }
 
+    fn consul_datacenters(&self) -> Vec<DatacenterName> {
+        self.consul_datacenters.iter().flat_map(|datacenters| datacenters.names()).collect()
+    }
+
     fn awaits_setup(&self) -> bool {
         self.data_dir.as_deref().is_some_and(is_setup_pending)
     }
@@ -226,11 +230,12 @@ impl ServerOperations for ServerApi {
             if let Some(on_consul) = &self.consul_datacenters
                 && on_consul.contains(datacenter)
             {
-                let request = build_request(call)?.map(Body::from);
+                let request = build_request(call.clone())?.map(Body::from);
                 let replica = &self.server.replica;
-                let response =
-                    forward_to_consul(replica, request, |request| on_consul.forward(datacenter, request)).await;
-                return collect_response(response.map(remote_body)).await;
+                let send = |request| forward_to_consul(replica, request, |it| on_consul.forward(datacenter, it));
+                if let Ok(response) = Box::pin(on_consul.send_unless_linked(datacenter, request, send)).await {
+                    return collect_response(response.map(remote_body)).await;
+                }
             }
             let federation = self.federation.as_ref().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
             let request = build_request(call)?.map(Full::new);
@@ -257,7 +262,7 @@ impl ServerOperations for ServerApi {
                 let mut status = local_status(local.datacenter.clone(), &local.pool, &local.own_info.id);
                 status.join_failure = self.has_retry_join_wan.then(|| NO_FEDERATION.to_owned());
                 status.is_rehearsal = self.is_rehearsal;
-                status.consul_datacenters = self.consul_datacenters.iter().flat_map(|it| it.names()).cloned().collect();
+                status.consul_datacenters = self.consul_datacenters();
                 return status;
             };
             federation.links.check(waits).await;

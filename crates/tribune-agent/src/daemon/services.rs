@@ -464,7 +464,9 @@ impl ServiceList<'_> {
     fn start_takeover(&self, list: &mut Supervisor) {
         let takeover = self.shared.takeover.clone();
         if let Some(datacenters) = takeover.datacenters {
-            let observing = async move { datacenters.observe_links().await };
+            let federation = self.node.role.federation().cloned();
+            let hasten = move |name: &_| federation.iter().for_each(|federation| federation.hasten_link(name));
+            let observing = async move { datacenters.observe_links(hasten).await };
             list.service("Consul datacenters", Requests, Leading).finite(observing);
         }
         if let Some(participant) = takeover.participant {

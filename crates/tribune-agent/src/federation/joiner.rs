@@ -164,7 +164,7 @@ impl WanJoiner {
         federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
         if failure.is_none() {
             WanJoinOutcome::NotIsolated
-        } else if federation.gate.is_migrating() || !federation.consul_datacenters.is_empty() {
+        } else if federation.gate.is_migrating() || !federation.consul_datacenters().is_empty() {
             WanJoinOutcome::IsolatedInMigration
         } else {
             WanJoinOutcome::Isolated

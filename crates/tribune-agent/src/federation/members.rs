@@ -38,17 +38,17 @@ impl Federation {
             entry.servers.extend([self.describer.own_server()]);
             status.datacenters.insert(0, local_row(entry, Duration::ZERO));
         }
+        let on_consul = self.consul_datacenters();
         // A datacenter that is reached through Consul's API is neither lost nor waiting to be joined.
         status.datacenters.retain(|other| {
             let name = &other.entry.name;
-            let has_api =
-                self.consul_datacenters.contains(name) && self.links.trust(name) != DatacenterTrust::Restricted;
+            let has_api = on_consul.contains(name) && self.links.trust(name) != DatacenterTrust::Restricted;
             !(has_api && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
         });
         status.is_rehearsal = self.is_rehearsal;
         status.configured_names.clone_from(&self.configured_names);
-        status.consul_datacenters.clone_from(&self.consul_datacenters);
-        let mut is_alone = self.consul_datacenters.is_empty();
+        let mut is_alone = on_consul.is_empty();
+        status.consul_datacenters = on_consul;
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {
             other.cache_age = self.mirror.cache_age(&other.entry.name);
             if let Some(problem) = self.mirror.cache_problem(&other.entry.name)

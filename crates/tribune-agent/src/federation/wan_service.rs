@@ -7,17 +7,18 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
-use http::StatusCode;
+use http::{Method, StatusCode};
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tracing::debug;
 use tribune_federation::Gateway;
-use tribune_net::PeerIdentity;
+use tribune_net::{PeerIdentity, PeerRole};
 use tribune_rpc::NodeCall;
-use tribune_takeover::WanGate;
+use tribune_takeover::{TakeoverCoordinator, WanGate};
 
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::listeners::request_drain::{RequestDrain, turn_away};
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::runtimes::run_on;
 use crate::server::rpc_server::PROBE;
 
@@ -26,6 +27,7 @@ struct WanService {
     gateway: Router,
     gate: WanGate,
     enrollment: Arc<EnrollmentService>,
+    takeover: Arc<TakeoverCoordinator>,
     request_runtime: Handle,
 }
 
@@ -35,9 +37,10 @@ pub(crate) fn wan_router(
     gate: WanGate,
     drain: RequestDrain,
     enrollment: Arc<EnrollmentService>,
+    takeover: Arc<TakeoverCoordinator>,
     request_runtime: Handle,
 ) -> Router {
-    let service = WanService { drain, gateway: gateway.into_router(), gate, enrollment, request_runtime };
+    let service = WanService { drain, gateway: gateway.into_router(), gate, enrollment, takeover, request_runtime };
     Router::new().fallback(pass_gate).with_state(Arc::new(service))
 }
 
@@ -65,6 +68,11 @@ async fn handle_on_request_runtime(service: Arc<WanService>, request: Request) -
         return run_on(&service.request_runtime, Box::pin(enrolling)).await.into_response();
     }
 
+    if call == Some(NodeCall::TakeoverSite) {
+        let serving = Box::pin(serve_takeover(Arc::clone(&service.takeover), request));
+        return run_on(&service.request_runtime, serving).await.into_response();
+    }
+
     // The caller stops trusting an expelled server at any moment, which would leave the outcome of a write unknown.
     if call.is_none() && service.enrollment.replica.is_dismissed() {
         debug!("turning a request from another datacenter away because this server is no longer enrolled");
@@ -74,4 +82,17 @@ async fn handle_on_request_runtime(service: Arc<WanService>, request: Request) -
     let write = service.drain.track(&request);
     let response = run_on(&service.request_runtime, Box::pin(service.gateway.clone().oneshot(request)));
     service.drain.serve_node(write, pin!(response.map(IntoResponse::into_response))).await
+}
+
+/// Serves a call that coordinates a migration, for which the datacenters need not have linked.
+async fn serve_takeover(takeover: Arc<TakeoverCoordinator>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    let peer = request.extensions().get::<PeerIdentity>().filter(|peer| peer.role == PeerRole::Server);
+    let Some(from) = peer.map(|peer| peer.datacenter.clone()) else {
+        return Err((StatusCode::FORBIDDEN, "this call requires the client certificate of a server".to_owned()));
+    };
+    if request.method() != Method::POST {
+        return Err((StatusCode::METHOD_NOT_ALLOWED, "calls between nodes must use POST".to_owned()));
+    }
+    let message = read_message(NodeCall::TakeoverSite, request).await?;
+    encode_message(&takeover.handle_site_call(from, message).await)
 }

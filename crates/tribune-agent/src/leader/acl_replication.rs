@@ -31,7 +31,7 @@ use tribune_rpc::CallRequest as _;
 use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;
 
-pub(crate) use consul::ConsulAclSource;
+pub(crate) use consul::{ConsulAclSource, MigratingAclSource};
 pub(crate) use status::{SharedReplicationStatus, record_replication_gauges};
 
 /// Minimum wait time of the blocking query to the primary. It grows with the heartbeat interval of the links, and
@@ -66,7 +66,7 @@ pub(crate) struct AclReplicator {
     pub(crate) configured_primary: DatacenterName,
     pub(crate) token: ReplicationToken,
     pub(crate) status: SharedReplicationStatus,
-    /// Set if any datacenter is listed in `takeover.datacenter`.
+    /// Set if this server has a `takeover` block.
     pub(crate) consul: Option<ConsulAclSource>,
 }
 

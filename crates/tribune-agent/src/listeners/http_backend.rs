@@ -92,14 +92,33 @@ impl Backend {
 
     /// Returns the response of `destination`.
     pub(super) async fn send_to(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
+        if let RequestDestination::Consul(consul, dc) = destination {
+            return Box::pin(self.send_to_consul(consul, dc, take(request))).await;
+        }
         if let Self::Server(_, _, Some(consul)) = self
             && request.method().is_safe()
-            && !matches!(destination, RequestDestination::Consul(..))
             && let Some(dc) = consul.datacenter_of(request)
         {
             return Box::pin(self.read_across_undo(destination, consul, dc, take(request))).await;
         }
         self.send_once(destination, request).await
+    }
+
+    /// Sends a request to a datacenter that runs Consul, or over its link if it switches first.
+    async fn send_to_consul(&self, consul: &ConsulForwarding, dc: &DatacenterName, mut request: Request) -> Response {
+        let destination = &RequestDestination::Consul(consul, dc.clone());
+        let send = |mut request| async move { self.send_once(destination, &mut request).await };
+        loop {
+            request = match Box::pin(consul.on_consul.send_unless_linked(dc, request, send)).await {
+                Ok(response) => return response,
+                Err(unsent) => *unsent,
+            };
+            let current = self.choose_destination(&mut request);
+            if !matches!(current, RequestDestination::Consul(..)) {
+                debug!(%dc, "sending the request over the link because its datacenter has switched");
+                return self.send_once(&current, &mut request).await;
+            }
+        }
     }
 
     /// Serves a read of a migrated datacenter, and repeats it in Consul if an `undo` there has made it fail. That
@@ -123,7 +142,7 @@ impl Backend {
         }
         debug!(%dc, "repeating a read because its datacenter has gone back to Consul");
         head.uri = without_wait(&head.uri);
-        self.send_once(&RequestDestination::Consul(consul, dc), &mut Request::from_parts(head, Body::empty())).await
+        Box::pin(self.send_to_consul(consul, &dc, Request::from_parts(head, Body::empty()))).await
     }
 
     async fn send_once(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
@@ -168,7 +187,7 @@ impl ConsulForwarding {
     fn datacenter_of(&self, request: &Request) -> Option<DatacenterName> {
         let name = remote_datacenter(&self.own, request)?;
         let name = DatacenterName::new(name.to_lowercase()).ok()?;
-        if self.on_consul.is_listed(&name) { Some(name) } else { None }
+        if self.on_consul.may_run_consul(&name) { Some(name) } else { None }
     }
 }
 

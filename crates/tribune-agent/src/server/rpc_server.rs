@@ -225,6 +225,7 @@ impl RpcServer {
             | NodeCall::RootReport
             | NodeCall::TokenUsage
             | NodeCall::AclCopy
+            | NodeCall::TakeoverSite
             | NodeCall::AclVersion => return Ok(self.rpc_service.handle_call(request).await.into_response()),
         };
         Ok(reply?.into_response())

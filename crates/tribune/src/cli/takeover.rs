@@ -1,36 +1,38 @@
 //! `tribune takeover`: switches a running datacenter from Consul to Tribune, and back.
 
 mod import;
+mod job;
+mod sites;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use tokio::time::{Instant, sleep};
 use tribune_agent::data_dir::DataDir;
 use tribune_api::takeover::{FindingSeverity, TakeoverFinding, TakeoverRisk};
-use tribune_client::takeover::{self, TakeoverAction, TakeoverJob};
-use tribune_client::{Client, Error};
+use tribune_client::Client;
+use tribune_client::takeover::{self, TakeoverAction, TakeoverJob, TakeoverPlan};
 use tribune_core::takeover::ActiveRegistry;
 
+use self::job::{JobRunner, POLL_INTERVAL, SETTLE_TIMEOUT};
+use self::sites::EnrolledSites;
 use super::connection::{ConnectionArguments, block_on};
 use super::conversion::format_conversion;
-use super::output::{CommandResult, OutputFormat, error_text, print, replace_controls, request_failed};
+use super::output::{CommandResult, OutputFormat, print, replace_controls};
 use crate::columns::wrap_text;
 use crate::signals::HandledSignals;
 
-/// Interval at which the job is read.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long to wait for the agent to resume after a job has ended or was lost with its leader.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const FINISHED: &str = "The takeover is finished. You can stop Consul and remove the takeover blocks.";
 
 /// Width of a finding's text.
 const FINDING_COLUMNS: usize = 90;
 
 /// Switches a running datacenter from Consul to Tribune in one short pause, and back.
+///
+/// In the primary, check, run, undo and finish cover all datacenters that have joined with an invitation.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TakeoverCommand {
     /// Reports what a switch would copy, what it would not, and which hosts bypass the proxy. Changes nothing in
@@ -71,6 +73,9 @@ pub(super) struct TakeoverArguments {
     /// Proceeds despite the warnings with this name, which each warning prints. Can be repeated.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     accept: Vec<TakeoverRisk>,
+    /// Restricts the command to this datacenter. Writes from Consul to Tribune fail until all have switched.
+    #[arg(long, value_name = "NAME")]
+    datacenter: Option<String>,
     /// Fails with a pointer to -accept.
     #[arg(long, hide = true)]
     force: bool,
@@ -85,25 +90,41 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Check(arguments) => (TakeoverAction::Check, arguments),
         TakeoverCommand::Run(arguments) => (TakeoverAction::Run, arguments),
         TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
-        TakeoverCommand::Finish(arguments) => return finish(arguments),
+        TakeoverCommand::Finish(arguments) => (TakeoverAction::Finish, arguments),
         TakeoverCommand::Export(arguments) => return export(arguments),
         TakeoverCommand::Import(arguments) => return import::run(arguments),
     };
+    if arguments.force {
+        bail!("Error: takeover has no -force. Run the command without it, and add the -accept=NAME of each warning.");
+    }
     let client = arguments.connection.build_client()?;
-    let (job, registry) = with_interrupts(async |is_interrupted| {
-        let job = follow_job(&client, start_job(&client, action, arguments).await?, is_interrupted).await;
-        Ok((job, wait_until_resumed(&client).await))
-    })?;
-    print_job(&job, action, &arguments.format)?;
+    with_interrupts(async |is_interrupted| {
+        let runner = JobRunner::new(&client, &arguments.accept, is_interrupted);
+        match EnrolledSites::find(&client, arguments.datacenter.as_deref()).await? {
+            Some(sites) => Box::pin(sites.run(&runner, action, &arguments.format)).await,
+            None => Box::pin(run_alone(&runner, action, arguments)).await,
+        }
+    })
+}
+
+/// Runs a command that concerns only the agent's datacenter.
+async fn run_alone(runner: &JobRunner<'_>, action: TakeoverAction, arguments: &TakeoverArguments) -> CommandResult {
+    let mut jobs = [runner.start(None, action, &TakeoverPlan::default()).await?];
+    runner.follow(&mut jobs).await;
+    let job = &jobs[0].job;
+    if runner.is_interrupted() && job.error.is_none() {
+        eprintln!("It was too late to cancel.");
+    }
+    arguments.format.write(job, |job| describe_job(job, action))?;
 
     let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
-    let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
-        (TakeoverAction::Check, Some(reason), _) => bail!("Not ready: {reason}."),
-        (TakeoverAction::Check, None, _) => {
-            let flags: Vec<_> = job.risks().into_iter().map(TakeoverRisk::flag).collect();
-            format!("Ready. To switch: tribune takeover run {}", flags.join(" ")).trim_end().to_owned()
-        }
-        (_, Some(reason), registry) if registry != target => bail!("Error: {reason}. {registry} is still in charge."),
+    let registry = if action == TakeoverAction::Finish { target } else { wait_until_resumed(runner.client).await? };
+    let verdict = match (action, job.error.as_deref().map(replace_controls)) {
+        (TakeoverAction::Check, Some(reason)) => bail!("Not ready: {reason}."),
+        (TakeoverAction::Check, None) => ready_text(job.risks(), arguments.datacenter.as_deref()),
+        (TakeoverAction::Finish, Some(reason)) => bail!("Error: {reason}. It is safe to repeat the command."),
+        (TakeoverAction::Finish, None) => FINISHED.to_owned(),
+        (_, Some(reason)) if registry != target => bail!("Error: {reason}. {registry} is still in charge."),
         _ => match job.pause_millis {
             Some(millis) => format!("{target} is in charge. Writes were held for {millis} ms."),
             None => format!("{target} is in charge."),
@@ -115,28 +136,18 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
+fn ready_text(risks: BTreeSet<TakeoverRisk>, datacenter: Option<&str>) -> String {
+    let restriction = datacenter.map(|name| format!("-datacenter={name}"));
+    let flags: Vec<_> = restriction.into_iter().chain(risks.into_iter().map(TakeoverRisk::flag)).collect();
+    format!("Ready. To switch: tribune takeover run {}", flags.join(" ")).trim_end().to_owned()
+}
+
 fn export(arguments: &TakeoverExportArguments) -> CommandResult {
     let (data_dir, _) = DataDir::open_existing(&arguments.data_dir)?;
     for check in data_dir.export_for_consul(&arguments.target, &arguments.node)? {
         eprintln!("Skipped the check {:?}: Consul has no host checks.", check.as_str());
     }
     print(format!("Wrote {}. Make Consul's user its owner.\n", arguments.target.display()))?;
-    Ok(ExitCode::SUCCESS)
-}
-
-fn finish(arguments: &TakeoverArguments) -> CommandResult {
-    let client = arguments.connection.build_client()?;
-    let action = TakeoverAction::Finish;
-    let job = with_interrupts(async |is_interrupted| {
-        Ok(follow_job(&client, start_job(&client, action, arguments).await?, is_interrupted).await)
-    })?;
-    print_job(&job, action, &arguments.format)?;
-    if let Some(reason) = &job.error {
-        bail!("Error: {}. It is safe to repeat the command.", replace_controls(reason));
-    }
-    if !arguments.format.is_json() {
-        print("The takeover is finished. You can stop Consul and remove the takeover blocks.\n")?;
-    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -159,56 +170,6 @@ fn with_interrupts<T>(work: impl AsyncFnOnce(&Cell<bool>) -> anyhow::Result<T>) 
     })
 }
 
-async fn start_job(
-    client: &Client,
-    action: TakeoverAction,
-    arguments: &TakeoverArguments,
-) -> anyhow::Result<TakeoverJob> {
-    if arguments.force {
-        bail!("Error: takeover has no -force. Run the command without it, and add the -accept=NAME of each warning.");
-    }
-    client.start_takeover(action, &arguments.accept).await.map_err(|error| match error {
-        Error::Refused { status: 404, .. } => {
-            anyhow!("Error: this agent has no takeover block. Use -http-addr to select a Tribune agent that has one.")
-        }
-        _ => request_failed("Error starting the takeover", &error),
-    })
-}
-
-/// Prints the steps of a job to standard error until it ends, or until it can no longer be read.
-async fn follow_job(client: &Client, mut job: TakeoverJob, is_interrupted: &Cell<bool>) -> TakeoverJob {
-    let started = Instant::now();
-    let mut last_read = Instant::now();
-    let mut printed = 0;
-    while !job.done {
-        sleep(POLL_INTERVAL).await;
-        let read = if is_interrupted.get() && !job.canceled {
-            client.cancel_takeover(&job.id).await
-        } else {
-            client.query(&takeover::job(&job.id)).await.map(|response| response.value)
-        };
-        if read.as_ref().is_ok_and(|current| current.canceled && !job.canceled) {
-            eprintln!("The leader will stop after the current step.");
-        }
-        match read {
-            Ok(current) => (job, last_read) = (current, Instant::now()),
-            Err(Error::Refused { status: 404, message }) => (job.done, job.error) = (true, Some(message)),
-            Err(error) if last_read.elapsed() > SETTLE_TIMEOUT => {
-                job.done = true;
-                job.error = Some(error_text(&error));
-            }
-            Err(_) => {}
-        }
-        for step in job.steps.iter().skip(std::mem::replace(&mut printed, job.steps.len())) {
-            eprintln!("{:5.1} s  {}", started.elapsed().as_secs_f32(), replace_controls(step));
-        }
-    }
-    if is_interrupted.get() && job.error.is_none() {
-        eprintln!("It was too late to cancel.");
-    }
-    job
-}
-
 /// Returns the registry that the agent uses once it no longer holds requests.
 async fn wait_until_resumed(client: &Client) -> anyhow::Result<ActiveRegistry> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
@@ -221,11 +182,6 @@ async fn wait_until_resumed(client: &Client) -> anyhow::Result<ActiveRegistry> {
             ),
         }
     }
-}
-
-fn print_job(job: &TakeoverJob, action: TakeoverAction, format: &OutputFormat) -> anyhow::Result<()> {
-    format.write(job, |job| describe_job(job, action))?;
-    Ok(())
 }
 
 fn describe_job(job: &TakeoverJob, action: TakeoverAction) -> String {

@@ -5,6 +5,7 @@ mod auto_encrypt;
 mod data_dir;
 mod datacenters;
 mod enrolled;
+mod enrolled_federation;
 mod events;
 mod faults;
 mod handback;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::info;
-use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding, TakeoverRisk};
+use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverBarrier, TakeoverFinding, TakeoverRisk};
 use tribune_core::State;
 use tribune_core::takeover::{ActiveRegistry, MARKER_QUERY, TakeoverState};
 use tribune_raft::LeaderTerm;
@@ -68,7 +68,10 @@ impl<'a> TakeoverAttempt<'a> {
         }
 
         let result = match self.request.action {
-            TakeoverAction::Check => return self.check().await,
+            TakeoverAction::Check => {
+                self.remove_leftover_marker().await?;
+                return self.check().await;
+            }
             TakeoverAction::Finish => return self.finish(state).await,
             TakeoverAction::Run => self.run().await,
             TakeoverAction::Undo => self.undo().await,
@@ -98,6 +101,7 @@ impl<'a> TakeoverAttempt<'a> {
             Box::pin(self.note_dependents()).await;
             self.require_no_obstacle()?;
         }
+        self.wait_at(TakeoverBarrier::Prepared).await?;
         let failed = (self.config.members)().into_iter().filter(|member| member.is_proxy && !member.is_alive);
         let failed: Vec<_> = failed.map(|member| member.name).collect();
         let advice = "One that has missed the switch needs Consul's data directory when it returns.";
@@ -116,7 +120,7 @@ impl<'a> TakeoverAttempt<'a> {
     }
 
     /// Tells Consul which registry is in charge. The log decides that, because a failed commit may have taken effect.
-    async fn mark_outcome(&self) -> Result<(), String> {
+    pub(super) async fn mark_outcome(&self) -> Result<(), String> {
         let state = self.confirmed_state().await?.takeover();
         if state.is_paused {
             return Err("the pause has not ended".to_owned());

@@ -6,10 +6,12 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::timeout;
 use tribune_api::takeover::{FindingSeverity, TakeoverRisk};
+use tribune_core::DatacenterName;
 
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
 use super::refresh_token::refresh_secret;
+use super::sites::is_enrolled;
 use crate::marker::{RemoteMarkers, TakeoverMarker};
 
 /// Timeout for a list. Consul holds a request for 7 s during an election.
@@ -32,6 +34,22 @@ impl TakeoverAttempt<'_> {
             );
             self.note([finding(DEPENDENT, text)]);
         }
+    }
+
+    /// Returns the other datacenters whose current data this one reaches after `run`.
+    pub(super) async fn reachable_datacenters(&self, markers: &RemoteMarkers) -> Result<Vec<DatacenterName>, String> {
+        let state = self.confirmed_state().await?;
+        let mut reachable = self.config.datacenters.listed();
+        for (name, marker) in markers {
+            let Ok(datacenter) = DatacenterName::new(name) else { continue };
+            let has_joined = state.federation().datacenter(&datacenter).is_some_and(|entry| !entry.is_removed);
+            // This datacenter's idle Consul leads to one that runs Consul, and enrolled ones link by themselves.
+            let will_link = self.request.plan.covered.contains(name) || is_enrolled(&state, &datacenter);
+            if has_joined || will_link || *marker == Ok(TakeoverMarker::Absent) {
+                reachable.push(datacenter);
+            }
+        }
+        Ok(reachable)
     }
 
     /// Lets the other datacenters see that they can no longer depend on this Consul.
@@ -71,15 +89,19 @@ impl TakeoverAttempt<'_> {
     /// With ACLs, `run` has created the refresh token if there was another site. Without them, only Consul knows.
     fn was_alone_at_switch(&self) -> bool {
         self.config.authorizer.default_policy().is_some()
-            && self.config.consul_datacenters.is_empty()
+            && self.config.datacenters.listed().is_empty()
             && refresh_secret(&self.coordinator.replica.state()).is_none()
     }
 
     async fn note_datacenters(&self, linked: &[String]) -> Result<(), String> {
         let markers = self.config.consul.read_remote_markers(self.config.datacenter.as_str()).await?;
         let mut dependent = Vec::new();
+        let unlinked = self.config.datacenters.reached_through_own_consul();
         for (name, marker) in markers {
-            let reason = dependence(marker.ok(), linked.contains(&name));
+            let mut reason = dependence(marker.ok(), linked.contains(&name));
+            if unlinked.iter().any(|other| other.as_str() == name) {
+                reason = reason.or(Some("it is not linked yet"));
+            }
             dependent.extend(reason.map(|reason| format!("{name} ({reason})")));
         }
         let advice = "They would lose this datacenter. Run tribune takeover run there first, and check that tribune \

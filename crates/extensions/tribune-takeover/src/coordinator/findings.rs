@@ -314,7 +314,7 @@ pub(super) fn of_local_tokens(others: &[String], archived: &State) -> Option<Tak
     about(Note, "Datacenters in which local tokens will discover services", others, advice)
 }
 
-/// Explains the effect on the other datacenters of Consul's federation. `listed` are those in `takeover.datacenter`.
+/// Explains the effect on the other datacenters of Consul's federation. `listed` are those that stay reachable.
 pub(super) fn of_federation(
     others: &[String],
     listed: &[DatacenterName],
@@ -329,7 +329,8 @@ pub(super) fn of_federation(
     // Without another datacenter, a failover has no target that it could lose.
     let failing_over: Vec<_> = if others.is_empty() { Vec::new() } else { failing_over.collect() };
     let one_way = "While they run Consul, they query the idle Consul here. Keep it running until finish succeeds.";
-    let unreachable = "Unless they run Tribune and are joined, list them in takeover.datacenter on the servers.";
+    let unreachable =
+        "They may have switched without a link to this one. Join them, or list them in takeover.datacenter.";
     let findings = [
         about(Note, "Other datacenters", others, one_way),
         about(

@@ -25,16 +25,20 @@ const SECRETS_TIMEOUT: Duration = Duration::from_secs(2);
 impl TakeoverAttempt<'_> {
     /// Warns if this datacenter, or one of the `others`, would miss ACL changes after `run`.
     pub(super) async fn examine_acl_replication(&self, others: &RemoteMarkers) {
+        if !self.config.consul.has_acls().await {
+            return;
+        }
         if let Some(primary) = self.remote_primary() {
             if others.get(primary.as_str()) != Some(&Ok(TakeoverMarker::Switched))
+                && !self.switches_with(&primary)
                 && let Err(reason) = self.try_replication(&primary).await
             {
                 let text = format!("ACL changes in {primary}, including revocations, would not arrive here: {reason}.");
                 self.note([finding(Warning(AclReplication), text)]);
             }
         } else if self.config.authorizer.default_policy().is_some() {
-            let on_consul = datacenters_without(TakeoverMarker::Switched, others);
-            let advice = "ACL changes made there would be reverted, and revocations may be. Migrate the primary last.";
+            let on_consul = datacenters_without(TakeoverMarker::Switched, &self.staying(others));
+            let advice = "Global ACL changes made there, including revocations, would fail. Migrate the primary last.";
             self.note(about(Warning(AclReplication), "Secondary datacenters that run Consul", &on_consul, advice));
         }
     }
@@ -42,11 +46,15 @@ impl TakeoverAttempt<'_> {
     /// Returns the primary that Consul will follow after `undo`, or warns if Consul may not be in charge there.
     pub(super) async fn find_primary_on_consul(&self) -> Option<DatacenterName> {
         let primary = self.remote_primary()?;
+        // The command releases this job only after that of the primary has succeeded.
+        if self.switches_with(&primary) {
+            return Some(primary);
+        }
         let text = match self.config.consul.read_marker_of(primary.as_str()).await {
             Ok(TakeoverMarker::Absent) => return Some(primary),
             Ok(_) => format!(
-                "Consul would replicate ACLs from the idle Consul in {primary}, and ACL changes made here would be \
-                 reverted. Revocations may be too. Local tokens would lose the policies and roles that were created \
+                "Consul would replicate ACLs from the idle Consul in {primary}, and global ACL changes made here, \
+                 including revocations, would fail. Local tokens would lose the policies and roles that were created \
                  since {primary} switched, even those that deny. Run undo in {primary} first."
             ),
             Err(reason) => format!("Consul may be unable to replicate current ACLs from {primary}: {reason}."),
@@ -72,6 +80,10 @@ impl TakeoverAttempt<'_> {
         Arc::new(with_listed_secrets(state, &listed))
     }
 
+    fn switches_with(&self, datacenter: &DatacenterName) -> bool {
+        self.request.plan.together.iter().any(|name| name == datacenter.as_str())
+    }
+
     /// Returns the primary, if ACLs are enabled and it is another datacenter.
     fn remote_primary(&self) -> Option<DatacenterName> {
         self.config.authorizer.default_policy()?;
@@ -81,7 +93,8 @@ impl TakeoverAttempt<'_> {
 
     /// Reads the primary's ACLs as replication would, and discards them.
     async fn try_replication(&self, primary: &DatacenterName) -> Result<(), String> {
-        let source = self.config.acl_source.clone().ok_or("the servers need TLS, and takeover.datacenter for it")?;
+        let source = self.config.wan.as_ref().map(|_| self.config.datacenters.clone()).ok_or("the servers need TLS")?;
+        source.learn().await;
         let token = (self.config.replication_token)().ok_or("set acl.tokens.replication on the servers")?;
         ConsulAclReader::new(source, primary.clone()).read_update(&token, Arc::default()).await.map(drop)
     }

@@ -2,7 +2,7 @@
 //! if that has no ACLs.
 
 use http::StatusCode;
-use tribune_api::takeover::{TakeoverAction, TakeoverRisk};
+use tribune_api::takeover::{TakeoverAction, TakeoverPlan, TakeoverRisk};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_net::PeerRole;
 
@@ -11,12 +11,13 @@ use super::{CoordinatorConfig, JobRequest};
 impl JobRequest {
     /// Creates the request of a node that has `role` in its certificate.
     pub(super) fn new(action: TakeoverAction, accepted: Vec<TakeoverRisk>, token: TokenSecret, role: PeerRole) -> Self {
+        let plan = TakeoverPlan::default();
         if !token.is_of_host() {
-            return Self { action, accepted, token, operator: None };
+            return Self { action, accepted, token, operator: None, plan };
         }
         // As in the HTTP API, only a server is believed about such a secret.
         let operator = (role == PeerRole::Server).then_some(token);
-        Self { action, accepted, token: TokenSecret::ANONYMOUS, operator }
+        Self { action, accepted, token: TokenSecret::ANONYMOUS, operator, plan }
     }
 }
 

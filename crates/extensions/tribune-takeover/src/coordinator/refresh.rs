@@ -130,7 +130,7 @@ impl<'a> ConsulRefresher<'a> {
         }
         let has_rejections = self.sent.as_ref().is_some_and(|sent| sent.has_rejections);
         let has_lost_writes = self.last_lost_write.is_some_and(|found| found.elapsed() < REPORT_TIME);
-        let is_in_use = self.is_needed || !self.config.consul_datacenters.is_empty();
+        let is_in_use = self.is_needed || !self.config.datacenters.listed().is_empty();
         let is_failing = result.is_err() || has_rejections;
         self.report(RefreshHealth { is_in_use, is_failing, has_lost_writes, ..self.announced.clone() }).await;
     }

@@ -16,7 +16,6 @@ use tribune_snapshot::{ArchiveContents, read_archive};
 use super::attempt::{AgentReports, TakeoverAttempt, compute};
 use super::findings::{self, about, finding};
 use super::replicated_keys::of_written_copies;
-use crate::marker::TakeoverMarker;
 
 /// How long agents have to become ready once Tribune has the tokens.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,6 +75,7 @@ impl TakeoverAttempt<'_> {
         self.restore(copy.records).await?;
         self.wait_until_ready().await?;
         Box::pin(self.create_refresh_token()).await?;
+        Box::pin(self.announce_switch()).await?;
         self.mark_switching().await?;
         let index = self.switch(ActiveRegistry::Tribune, |reports| self.copy_in_pause(reports)).await?;
         self.begin_step("Looking for writes that bypassed the proxy");
@@ -137,15 +137,16 @@ impl TakeoverAttempt<'_> {
             self.note([finding(Error, format!("Consul's datacenter is {theirs:?}, but Tribune's is {own_name:?}."))]);
         }
 
-        let state = self.confirmed_state().await?;
-        let joined = state.federation().datacenters().filter(|entry| !entry.is_removed).map(|entry| entry.name.clone());
-        // A datacenter that has run undo is still a member, but accepts no links.
-        let linked = joined.filter(|name| markers.get(name.as_str()) != Some(&Ok(TakeoverMarker::Absent)));
         let others: Vec<_> = markers.keys().cloned().collect();
-        let reachable: Vec<_> = linked.chain(config.consul_datacenters.iter().cloned()).collect();
-        self.note(findings::of_federation(&others, &reachable, &copy.records));
+        let reachable = self.reachable_datacenters(&markers).await?;
+        self.note(findings::of_federation(
+            &Vec::from_iter(self.staying(&markers).into_keys()),
+            &reachable,
+            &copy.records,
+        ));
         self.note(findings::of_local_tokens(&others, &archived));
         self.note((config.has_own_https_issuer)().then(findings::of_https_issuer));
+        let state = self.confirmed_state().await?;
         self.note(of_written_copies(&state, &copy.records));
         self.note(findings::of_replaced_methods(&state, &archived));
         Box::pin(self.coordinator.note_sources_on_consul(self.term)).await;

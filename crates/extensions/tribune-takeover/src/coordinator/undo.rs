@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use tribune_api::conversion_report::EXTERNAL_CHECKS;
 use tribune_api::manual::manual_section;
 use tribune_api::takeover::FindingSeverity::{Note, Warning};
-use tribune_api::takeover::TakeoverRisk;
+use tribune_api::takeover::{TakeoverBarrier, TakeoverRisk};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, DatacenterName, State};
-use tribune_snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
+use tribune_snapshot::consul::{ConsulExport, ConsulPatch, ForeignRecords, export_archive};
 
 use super::attempt::{TakeoverAttempt, compute};
 use super::findings::{self, finding};
@@ -70,6 +70,11 @@ impl TakeoverAttempt<'_> {
             self.require_no_obstacle()?;
         }
         self.require_not_canceled()?;
+        if self.has_barriers() {
+            // No datacenter goes back while another has a warning. Its restore comes later, because sessions expire.
+            Box::pin(self.export_for_consul(&self.confirmed_state().await?, &foreign, primary.as_ref())).await?;
+            self.wait_at(TakeoverBarrier::Prepared).await?;
+        }
         self.begin_step("Restoring a snapshot in Consul");
         Box::pin(self.end_expiring_sessions()).await?;
 
@@ -116,13 +121,14 @@ impl TakeoverAttempt<'_> {
         Ok(())
     }
 
-    async fn restore_in_consul(
+    /// Converts `state`, and notes what Consul would not get.
+    async fn export_for_consul(
         &self,
+        state: &Arc<State>,
         foreign: &Arc<ForeignRecords>,
         primary: Option<&DatacenterName>,
-    ) -> Result<RestoredCopy, String> {
-        let state = self.confirmed_state().await?;
-        let exported = Box::pin(self.with_secrets_of(primary, &state)).await;
+    ) -> Result<ConsulExport, String> {
+        let exported = Box::pin(self.with_secrets_of(primary, state)).await;
         let datacenter = self.config.datacenter.clone();
         let foreign = foreign.clone();
         let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());
@@ -131,7 +137,17 @@ impl TakeoverAttempt<'_> {
             export.report.rows.retain(|row| row.kind != EXTERNAL_CHECKS);
         }
         self.note(findings::of_export(&export.report));
-        self.coordinator.update_job(|job| job.conversion = Some(export.report));
+        self.coordinator.update_job(|job| job.conversion = Some(export.report.clone()));
+        Ok(export)
+    }
+
+    async fn restore_in_consul(
+        &self,
+        foreign: &Arc<ForeignRecords>,
+        primary: Option<&DatacenterName>,
+    ) -> Result<RestoredCopy, String> {
+        let state = self.confirmed_state().await?;
+        let export = self.export_for_consul(&state, foreign, primary).await?;
         // Consul cannot reject the restore of a former leader, which would undo the work of its successor.
         if self.confirmed_state().await?.takeover() != state.takeover() {
             return Err("the state of the takeover has changed in the meantime".to_owned());

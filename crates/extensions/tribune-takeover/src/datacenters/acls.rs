@@ -53,6 +53,15 @@ impl ConsulAclReader {
         Self { datacenters, primary, indexes: BTreeMap::new(), policies: BTreeMap::new() }
     }
 
+    /// Returns `false` if the primary's Consul is known to have no ACLs, and so nothing to replicate.
+    pub async fn has_acls(&self) -> bool {
+        match self.datacenters.agents_of(&self.primary).ok().and_then(|agents| agents.agents.first()) {
+            // An agent whose ACLs are disabled cannot be part of a federation that has them.
+            Some(agent) if !self.datacenters.listed.contains_key(&self.primary) => agent.has_acls().await,
+            _ => true,
+        }
+    }
+
     /// Reads all global objects with the replication token, and compares them with `local`.
     pub async fn read_update(&mut self, token: &TokenSecret, local: Arc<State>) -> Result<ConsulAclUpdate, String> {
         // In this order, no token arrives before a new role or policy that restricts it.

@@ -71,8 +71,6 @@ pub struct DatacenterApiConfig {
     pub acl_down_policy: String,
     /// The server that resolves tokens. Shown with expanded tokens.
     pub acl_resolved_by: String,
-    /// The other datacenters that still run Consul (`takeover.datacenter`).
-    pub consul_datacenters: Vec<tribune_core::DatacenterName>,
 }
 
 impl DatacenterApiConfig {
@@ -88,7 +86,6 @@ impl DatacenterApiConfig {
             requires_key_list: false,
             acl_down_policy: "extend-cache".to_owned(),
             acl_resolved_by: String::new(),
-            consul_datacenters: Vec::new(),
         }
     }
 }

@@ -151,7 +151,7 @@ fn list_datacenters(context: &ServerContext, status: &FederationStatus) -> Vec<C
         let reports_reads = is_restricted && is_reachable;
         all.push(CountingDatacenter { name: other.entry.name.clone(), obstacle, reports_reads });
     }
-    for name in &context.dc.config.consul_datacenters {
+    for name in &context.server.consul_datacenters() {
         if all.iter().all(|known| known.name != *name) {
             let obstacle = Some("runs Consul, which does not record callers");
             all.push(CountingDatacenter { name: name.clone(), obstacle, reports_reads: false });

@@ -75,7 +75,8 @@ async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> R
     if others.is_empty() && context.server.remote_catalogs().is_some() && lacks_state {
         return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
     }
-    let on_consul = context.dc.config.consul_datacenters.iter().filter(|name| !others.contains(name));
+    let on_consul = context.server.consul_datacenters();
+    let on_consul = on_consul.iter().filter(|name| !others.contains(name));
     let names = std::iter::once(context.dc.name()).chain(others.iter().chain(on_consul).map(|name| name.as_str()));
     let cache = (query.has_flag("cached") && context.origin.settings.use_cache).then_some([(CACHE, CACHE_MISS)]);
     Ok((cache, JsonBody::from(json::list_to_vec(names, query.layout)?)).into_response())

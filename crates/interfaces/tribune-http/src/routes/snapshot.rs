@@ -161,7 +161,7 @@ fn check_first_restore(context: &ServerContext) -> Result<(), ApiError> {
     if context.server.awaits_setup() {
         return Err(not_bootstrapped("this server is about to create the management token of `tribune init`"));
     }
-    if context.is_primary() || context.dc.config.consul_datacenters.contains(&context.primary_datacenter()) {
+    if context.is_primary() || context.server.consul_datacenters().contains(&context.primary_datacenter()) {
         return Ok(());
     }
     Err(not_bootstrapped("a secondary datacenter gets its first tokens from the primary"))

@@ -43,6 +43,7 @@ pub(crate) struct Others {
     /// The datacenters with a direct link.
     pub(crate) reachable: Mutex<Vec<DatacenterEntry>>,
     pub(crate) newer_acls: Mutex<Vec<String>>,
+    pub(crate) on_consul: Mutex<Vec<DatacenterName>>,
     pub(crate) awaits_setup: AtomicBool,
     pub(crate) lacks_ca: AtomicBool,
     pub(crate) sync_requested: tokio::sync::Notify,
@@ -249,6 +250,10 @@ impl ServerOperations for Others {
         }
         let addresses = vec!["10.0.0.1:8300".to_owned()];
         Ok(InvitationEndpoint { domain: "consul".to_owned(), addresses, ca_hash: [7; 32] })
+    }
+
+    fn consul_datacenters(&self) -> Vec<DatacenterName> {
+        self.on_consul.lock().unwrap().clone()
     }
 
     fn awaits_setup(&self) -> bool {

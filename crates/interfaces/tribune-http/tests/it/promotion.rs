@@ -135,10 +135,8 @@ async fn an_admission_grants_no_acls_with_acls_disabled() {
 
 #[tokio::test]
 async fn secondary_of_consul_primary_keeps_its_own_admissions() {
-    let node = TestNode::with_rules("dc2", DefaultPolicy::Deny, |config| {
-        config.consul_datacenters = vec![config.primary_datacenter.clone()];
-    });
-    let node = prepare(node.await).await;
+    let node = prepare(TestNode::with_rules("dc2", DefaultPolicy::Deny, |_| {}).await).await;
+    node.others.on_consul.lock().unwrap().push(DatacenterName::new("dc1").unwrap());
     let manager = put_manager(&node, false).await;
     // The primary has switched and gone back.
     let version = AclVersion { generation: 0, primary: DatacenterName::new("dc1").unwrap(), index: Index(0) };

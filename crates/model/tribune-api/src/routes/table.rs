@@ -198,6 +198,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/restrictions/{pattern}"        CACHED  [OPERATOR_WRITE];
     // The leader checks the token with the registry in charge.
     "/v1/tribune/takeover"                      CACHED  [Open] kind: Takeover;
+    "/v1/tribune/takeover/site"                 CACHED  [Open] kind: Takeover;
     "/v1/tribune/takeover/{action}"             CACHED  [Open] kind: Takeover;
     "/v1/tribune/takeover/jobs/{id}"            CACHED  [Open] kind: Takeover;
     // A snapshot contains all secrets.

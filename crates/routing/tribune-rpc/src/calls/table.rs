@@ -20,6 +20,8 @@ const NODES_AND_UNCERTIFIED: &[NodeCaller] = &[Uncertified, Agent, Server];
 const NODES_AND_DATACENTERS: &[NodeCaller] =
     &[Agent, Server, Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
 const DATACENTERS: &[NodeCaller] = &[Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
+/// The WAN port serves these calls in front of the gateway, which refuses them. Their handler requires a recorded CA.
+const INVITED_DATACENTERS: &[NodeCaller] = &[];
 const WAN_PEERS: &[NodeCaller] =
     &[OwnGateway, Stranger, Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
 
@@ -181,6 +183,8 @@ node_calls! {
 
     /// Waits for changes to the directory of datacenters, and for a heartbeat. It is how a datacenter joins.
     Link: "/rpc/link", WAN_PEERS, Watch, 8 * MIB, internal;
+    /// Runs a step of a migration from Consul for the primary, or announces a secondary to it. It needs no link.
+    TakeoverSite: "/rpc/takeover-site", INVITED_DATACENTERS, Write, 64 * KIB;
     /// Waits for changes to the services that another datacenter caches.
     Feed: "/rpc/feed", DATACENTERS, Watch, 8 * MIB, relayed, internal;
     /// Fetches the differences between the primary's ACL objects and a replica. A relay could forge them.

@@ -73,6 +73,11 @@ async fn repeat_check<F: Future<Output = anyhow::Result<()>>>(check: impl Fn() -
 
 /// An inviter that has been removed since is not cut off, because no link to it is needed.
 async fn check_link(client: &Client, inviter: &DatacenterName) -> anyhow::Result<()> {
+    // Datacenters link only after their switches. Until then, this proves the same certificates and ports.
+    if client.query(&takeover::route()).await.is_ok_and(|route| route.value.registry == ActiveRegistry::Consul) {
+        client.query(&takeover::site(Some(inviter.as_str()))).await?;
+        return Ok(());
+    }
     let datacenters = client.query(&federation::status()).await?.value.datacenters;
     let found = datacenters.iter().find(|datacenter| datacenter.name == inviter.as_str());
     let datacenter = found.context("that datacenter is unknown")?;
