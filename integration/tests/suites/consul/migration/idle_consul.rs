@@ -1,5 +1,7 @@
 //! What a datacenter that still runs Consul sees of one that has switched, and what becomes of its writes.
 
+use std::thread;
+
 use serde_json::{Value, json};
 use tribune_integration::eventually;
 
@@ -61,4 +63,39 @@ fn the_idle_consul_follows_tribune_and_writes_to_it_are_reported() {
 
     root.cli(&["takeover", "undo"]).unwrap();
     root.wait_for("/v1/acl/tokens", |tokens| !tokens.to_string().contains("Keeps Consul current"));
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn a_proxy_acknowledges_no_write_for_an_idle_consul() {
+    let dc1 = Site::start(1);
+    let dc2 = Site::start_secondary("dc2", &dc1);
+    let primary = dc1.start_proxies(&json!({}));
+    let secondary = dc2.start_proxies(&json!({}));
+    let remote = Api(secondary.http(0), ROOT);
+    let global = remote.put("/v1/acl/token", &json!({}));
+    let accepted = "-accept=remote-writes,acl-replication,unreachable-datacenters";
+    Api(primary.http(0), ROOT).cli(&["takeover", "run", accepted]).unwrap();
+
+    let revocation = format!("/v1/acl/token/{}", global["AccessorID"].as_str().unwrap());
+    let writes = [
+        ("PUT", "/v1/kv/a?dc=dc1", "1"),
+        ("PUT", "/v1/txn?dc=dc1", r#"[{"KV": {"Verb": "delete", "Key": "a"}}]"#),
+        ("PUT", "/v1/session/create?dc=dc1", r#"{"Node": "dc1-server-0"}"#),
+        ("PUT", "/v1/event/fire/deploy?dc=dc1", ""),
+        ("PUT", "/v1/catalog/register", r#"{"Datacenter": "dc1", "Node": "db", "Address": "192.0.2.1"}"#),
+        ("PUT", "/v1/acl/policy", r#"{"Name": "lost"}"#),
+        ("DELETE", &revocation, ""),
+    ];
+    // Each is held for a while before it fails.
+    let statuses = thread::scope(|scope| {
+        let send = |(method, target, body)| scope.spawn(move || remote.try_send(method, target, body).unwrap().status);
+        writes.map(send).map(|sending| sending.join().unwrap())
+    });
+    assert_eq!(statuses, [503; 7]);
+
+    let local = remote.put("/v1/acl/token", &json!({"Local": true}));
+    remote.send("DELETE", &format!("/v1/acl/token/{}", local["AccessorID"].as_str().unwrap()), &Value::Null);
+    remote.put("/v1/txn?dc=dc1", &json!([{"KV": {"Verb": "get-tree", "Key": "a"}}]));
+    remote.put("/v1/kv/a?dc=dc2", &json!(1));
 }
