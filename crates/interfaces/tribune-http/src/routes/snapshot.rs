@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
 use tribune_api::acl::{NewTokenIds, management_token};
-use tribune_core::acl::{Access, AclChange, Resource, TokenSecret};
+use tribune_core::acl::{Access, AclChange, DefaultPolicy, Resource, TokenSecret};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, ReadConsistency, State};
 use tribune_raft::StateBackup;
@@ -128,6 +128,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, mut 
         bootstrap_from_archive(&context, secret, &records).await?;
     }
 
+    state.keep_setup_in(&mut records, context.dc.authorizer.default_policy() == Some(DefaultPolicy::Allow));
     if consul.is_some() {
         state.complete_import(&mut records);
     }

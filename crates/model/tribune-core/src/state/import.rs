@@ -4,6 +4,7 @@ mod resumption;
 
 use std::sync::Arc;
 
+use super::acl::HostTableRecord;
 use super::{LIVENESS_CHECK, SnapshotRecord, State, Topic};
 use crate::acl::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclToken, CredentialOrigin, GLOBAL_MANAGEMENT,
@@ -29,6 +30,22 @@ impl State {
         let admissions: Vec<_> = admissions.map(|object| SnapshotRecord::Acl(Box::new(object.clone()))).collect();
         imported.extend(admissions);
         self.resume_features_in(imported);
+    }
+
+    /// Completes an archive of a datacenter whose servers were not enrolled, if this one's are. Such a restore is a
+    /// migration, which must not lock out the operator who has just run `init`, nor applications that knew no ACLs.
+    pub fn keep_setup_in(&self, records: &mut Vec<SnapshotRecord>, allows_by_default: bool) {
+        let is_enrolled_server = |record: &SnapshotRecord| {
+            let SnapshotRecord::Host(row) = record else { return false };
+            matches!(&**row, HostTableRecord::Enrolled(host) if host.is_server)
+        };
+        if !self.acl.hosts().any(|host| host.is_server) || records.iter().any(is_enrolled_server) {
+            return;
+        }
+        if allows_by_default && !Self::with_acl_of(records).acl.has_tokens() {
+            records.push(self.unknown_tokens_record());
+        }
+        self.add_setup_to(records);
     }
 
     /// Adds the ACL objects that `init` or `join` has led to, except those of which `imported` has its own version.

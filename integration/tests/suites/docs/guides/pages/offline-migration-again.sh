@@ -55,11 +55,6 @@ END
     eventually tribune config write rule.hcl
 }
 
-# A snapshot of Tribune replaces the token of init.
-save_management_token() {
-    cp management.token init.token
-}
-
 # Only a snapshot in Tribune's own format has this.
 the_traffic_rule_is_kept() {
     ssh server1 sudo tribune config read -kind=service-traffic -name=api

@@ -24,7 +24,7 @@ END
 
 the_site_is_enrolled() {
     ssh server1 sudo tribune acl token read -self -token-file=/etc/tribune.d/management.token >/dev/null
-    ssh web1 tribune kv put app/anonymous yes
+    ssh web1 tribune kv put -token=ignored-by-consul app/anonymous yes
     fails ssh web1 tribune acl bootstrap
 }
 

@@ -19,13 +19,9 @@ save_node_id() {
     ssh web1 sudo cat /var/lib/consul/node-id >~/migration/web1.id
 }
 
-save_management_token() {
-    ssh server1 sudo cat /etc/tribune.d/management.token >init.token
-}
-
-# The management token works, the agent has the services of its file and of its API, and a server has the new features.
+# The token of init works, the agent has the services of its file and of its API, and a server has the new features.
 the_site_is_enrolled() {
-    save_management_token
+    ssh server1 sudo cat /etc/tribune.d/management.token >init.token
     ssh web1 curl -fsS -H "X-Consul-Token:$(<init.token)" 127.0.0.1:8500/v1/agent/services | jq -e '.web and .worker'
     ssh server2 sudo systemctl start tribune-backup
     ssh server2 sudo ls /var/lib/tribune-backups | grep -F .backup
