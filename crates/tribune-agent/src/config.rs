@@ -10,9 +10,11 @@
 //! The value's type determines the accepted syntax. A key that is never read is unknown, unless `inert` lists it.
 
 mod check;
+pub(crate) mod consul_files;
 mod definition;
 mod environment;
 mod file_name;
+pub(crate) mod hcl_text;
 mod ignored_keys;
 mod image_data_dir;
 #[cfg(test)]
@@ -37,7 +39,7 @@ pub use tribune_api::hcl::Diagnostic;
 
 pub(crate) use definition::DefinitionKind;
 pub use port::ConfiguredPort;
-pub(crate) use sources::list_dir;
+pub(crate) use sources::{list_dir, parse_file};
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
 use ignored_keys::{INERT_KEYS, TypeCheck};

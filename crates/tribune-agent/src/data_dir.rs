@@ -7,6 +7,7 @@ mod consul;
 pub(crate) mod development;
 pub(crate) mod host_file;
 pub(crate) mod owned_files;
+pub(crate) mod saved_route;
 
 use std::cmp::Ordering;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};

@@ -7,6 +7,7 @@
 //! The host's key never leaves it, and no certificate is stored. A client agent gets its certificate with that key, and a
 //! server signs its own. What only a running server can write to the log waits for it in the setup file.
 
+pub mod from_consul;
 mod generated_config;
 mod host;
 mod host_address;

@@ -1,14 +1,12 @@
 //! Assembles the migration from a running Consul, and connects it to the rest of the agent.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use tribune_api::takeover::{BYPASSED_TAG, TakeoverRoute};
-use tribune_client::ClientTls;
 use tribune_core::Authority;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
@@ -24,6 +22,7 @@ use tribune_takeover::{
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
+use crate::data_dir::saved_route::read_saved_route;
 use crate::data_dir::{TAKEOVER_FILE, write_atomically};
 use crate::identity::security::NodeSecurity;
 use crate::live_settings::{LiveSettings, ReloadHandle};
@@ -106,7 +105,7 @@ impl TakeoverParts {
                 .collect(),
             body_bytes_max: settings.entry.txn_bytes_max.clamp(REQUEST_BYTES_MAX, CONFIGURED_BYTES_MAX),
             has_watches: !settings.watches.is_empty(),
-            saved_route: host.file.as_deref().map(read_route).transpose()?.flatten(),
+            saved_route: settings.data_dir.as_deref().map(read_saved_route).transpose()?.flatten(),
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),
             host: host.clone(),
@@ -177,38 +176,10 @@ fn consul_datacenters(
 }
 
 fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {
-    let read = |path: &String| {
-        if path.is_empty() {
-            return anyhow::Ok(None);
-        }
-        let text = tribune_os::read_text_file(path, tribune_os::PEM_FILE_BYTES_MAX);
-        Ok(Some(text.with_context(|| format!("cannot read {path}"))?.into_bytes()))
-    };
-    let tls = ClientTls {
-        authorities: read(&api.ca_file)?.into_iter().collect(),
-        certificate: read(&api.cert_file)?,
-        key: read(&api.key_file)?,
-        server_name: Some(api.server_name.clone()).filter(|name| !name.is_empty()),
-        skip_verify: false,
-    };
     let create = |url: &http::Uri| {
-        // Plain HTTP must work on a host without a trust store.
-        let tls = ClientTls { skip_verify: url.scheme_str() == Some("http"), ..tls.clone() };
-        ConsulApi::new(&ConsulEndpoint { url: url.clone(), tls }).map_err(|reason| anyhow!(reason))
+        ConsulApi::new(&ConsulEndpoint { url: url.clone(), tls: api.read_tls(url)? }).map_err(|reason| anyhow!(reason))
     };
     api.urls.iter().map(create).collect()
-}
-
-fn read_route(file: &Path) -> anyhow::Result<Option<TakeoverRoute>> {
-    match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)).with_context(|| {
-            format!(
-                "cannot read {}; if Tribune is in charge, remove the takeover block, and else the file",
-                file.display()
-            )
-        }),
-    }
 }
 
 fn linked_datacenters(role: &RunningRole) -> Vec<String> {
@@ -264,6 +235,13 @@ struct AgentTakeoverHost {
     reloaded: ArcSwapOption<Settings>,
     /// The settings at the last look for changed definitions.
     compared: ArcSwapOption<Settings>,
+}
+
+impl AgentTakeoverHost {
+    /// Returns what stands for `secret` in Consul. As there, a persisted token overrides a configured one.
+    fn in_consul(&self, secret: &TokenSecret) -> Option<TokenSecret> {
+        self.tokens.in_consul(secret).or_else(|| self.settings.load().takeover.agent_token.clone())
+    }
 }
 
 impl TakeoverHost for AgentTakeoverHost {
@@ -369,15 +347,15 @@ impl TakeoverHost for AgentTakeoverHost {
     fn reading_secrets(&self) -> Vec<TokenSecret> {
         let tokens = self.tokens.load();
         let own = [AgentTokenPurpose::Agent, AgentTokenPurpose::Dns].map(|purpose| tokens.for_use(purpose));
-        // The recovery token reads the node's checks, if Consul's agent token is only in its configuration.
+        // The recovery token reads the node's checks, if Consul's agent token is unknown.
         let secrets = own.iter().chain(tokens.get(AgentTokenPurpose::AgentRecovery));
-        secrets.filter_map(|secret| self.tokens.in_consul(secret)).collect()
+        secrets.filter_map(|secret| self.in_consul(secret)).collect()
     }
 
     fn agent_secret(&self) -> TokenSecret {
         let tokens = self.tokens.load();
         let recovery = tokens.get(AgentTokenPurpose::AgentRecovery).cloned();
-        let secret = recovery.or_else(|| self.tokens.in_consul(&tokens.for_use(AgentTokenPurpose::Agent)));
+        let secret = recovery.or_else(|| self.in_consul(&tokens.for_use(AgentTokenPurpose::Agent)));
         secret.unwrap_or_else(|| tokens.for_use(AgentTokenPurpose::Default))
     }
 
@@ -388,7 +366,7 @@ impl TakeoverHost for AgentTakeoverHost {
             SyncToken::File => tokens.get(AgentTokenPurpose::ConfigFileServiceRegistration),
             SyncToken::Agent => tokens.get(AgentTokenPurpose::Agent),
         };
-        self.tokens.in_consul(secret?)
+        self.in_consul(secret?)
     }
 }
 

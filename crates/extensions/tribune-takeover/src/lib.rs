@@ -46,6 +46,6 @@ pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkR
 pub use idle_copy::IdleCopyGuard;
 pub use messages::{SiteRequest, TakeoverMember, TakeoverRequest};
 pub use operator::{OperatorCredential, is_forwarded_for_operator};
-pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};
+pub use participant::{OWN_SOURCES, ParticipantConfig, TakeoverHost, TakeoverParticipant};
 pub use proxy::without_wait;
 pub use wan_gate::WanGate;

@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
-use tribune_api::takeover::{TakeoverRisk, TakeoverRoute};
+use tribune_api::takeover::{CLEAN_UP_TAG, TakeoverRisk, TakeoverRoute};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{CallError, DatacenterName};
@@ -35,6 +35,8 @@ use crate::gate::RequestGate;
 use crate::messages::{AgentInstruction, AgentReport, AgentWarning, LeaderCall, LeaderReply, TakeoverRequest};
 use crate::old_events::OldEvents;
 use crate::registrations::NodeRegistrations;
+
+pub use bypass::OWN_SOURCES;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
 const STARTUP_HOLD: Duration = Duration::from_secs(2);
@@ -213,6 +215,7 @@ impl TakeoverParticipant {
                 }
             }
             self.resume(state.saved_route, &mut state).await;
+            self.config.host.announce(CLEAN_UP_TAG, true).await;
         })
     }
 

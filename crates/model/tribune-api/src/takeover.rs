@@ -28,6 +28,9 @@ pub const REFRESH_FAILING_TAG: &str = "refresh_failing";
 /// The gossip tag of a leader that has recently found writes in the idle Consul.
 pub const LOST_WRITES_TAG: &str = "lost_writes";
 
+/// The gossip tag of an agent that still has its `takeover` block after the migration is finished.
+pub const CLEAN_UP_TAG: &str = "clean_up";
+
 /// Where one agent sends its requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -44,6 +44,8 @@ struct TokenSources {
     /// The token from `acl.login`, and whether there will be one.
     login: Option<TokenSecret>,
     logs_in: bool,
+    /// Whether that token also serves DNS.
+    login_serves_dns: bool,
 }
 
 /// A token in the file.
@@ -68,7 +70,8 @@ impl TokenSources {
             merged.set(*kind, secret.clone());
         }
         // Never the default token, which would give the agent's permissions to every caller without a token.
-        for kind in [AgentTokenPurpose::Agent, AgentTokenPurpose::Dns] {
+        let dns = self.login_serves_dns.then_some(AgentTokenPurpose::Dns);
+        for kind in [AgentTokenPurpose::Agent].into_iter().chain(dns) {
             merged.set(kind, merged.get(kind).or(self.login.as_ref()).cloned());
         }
         merged
@@ -111,7 +114,7 @@ impl AgentTokenStore {
             set.insert(kind, Some(token.secret));
         }
 
-        let sources = TokenSources { configured, set, login: None, logs_in: false };
+        let sources = TokenSources { configured, set, login: None, logs_in: false, login_serves_dns: true };
         let store = Self {
             in_force: ArcSwap::from_pointee(sources.merge()),
             sources: Mutex::new(sources),
@@ -132,6 +135,7 @@ impl AgentTokenStore {
         let mut store = Self::open(settings.acl.tokens.clone(), data_dir)?;
         store.sources.get_mut().logs_in = settings.acl.login.is_some();
         if let Some(secret) = &host {
+            store.sources.get_mut().login_serves_dns = settings.acl.uses_host_token_for_dns;
             store.set_login_token(secret.clone());
         }
         Ok(Self { host, ..store })

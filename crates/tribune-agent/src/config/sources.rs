@@ -1,5 +1,6 @@
 //! Configuration sources, in order: files and directories from the command line (a directory's files sorted by name),
-//! the environment, `-hcl` fragments, and flags. The result of an enrollment in the data directory precedes them all.
+//! the environment, `-hcl` fragments, and flags. The result of an enrollment in the data directory precedes them all,
+//! and Consul's files precede the source that names them in `takeover.config`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,8 +8,9 @@ use std::path::{Path, PathBuf};
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation};
 use tribune_os::{DOCUMENT_BYTES_MAX, decode_text, read_text_file};
 
+use super::consul_files::{CONSUL_CONFIG_KEY, agent_token_source, without_cluster_keys};
 use super::file_name::{DirectoryFile, format_of};
-use super::{Config, ConfigEnvironment};
+use super::{Config, ConfigEnvironment, ConfigType as _};
 use crate::data_dir::{ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, locate};
 
 /// A source named on the command line.
@@ -44,7 +46,7 @@ pub struct ConfigSources {
 }
 
 /// A parsed source, or the error from reading it.
-pub(super) type ParsedSource = Result<ConfigNode, Diagnostic>;
+pub(crate) type ParsedSource = Result<ConfigNode, Diagnostic>;
 
 /// The sources that have been read so far, and a warning for each file that was skipped.
 struct SourceReader {
@@ -55,6 +57,11 @@ struct SourceReader {
 }
 
 impl ConfigSources {
+    /// Returns the sources that consist of these files and directories.
+    pub fn of_paths(paths: &[PathBuf]) -> Self {
+        Self { files: paths.iter().cloned().map(ConfigSource::Path).collect(), ..Self::default() }
+    }
+
     /// Reads all sources. Errors are recorded in the returned configuration.
     pub(crate) fn read(&self) -> Config {
         if let Some(text) = &self.base {
@@ -71,19 +78,19 @@ impl ConfigSources {
     }
 
     fn read_over(&self, enrolled: Option<ParsedSource>) -> Config {
-        let is_fragment = |source: &&ConfigSource| matches!(source, ConfigSource::Fragment(_));
-        let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
         let has_enrolled = enrolled.is_some();
         let mut reader = SourceReader { forced: self.format, parsed: Vec::from_iter(enrolled), warnings: Vec::new() };
         if let Some(directory) = self.environment.directory.as_ref().filter(|it| !self.names_path(it)) {
             reader.read_directory(directory);
         }
-        first.into_iter().for_each(|source| reader.read_source(source));
+        for path in self.named_paths() {
+            reader.read_path(path);
+        }
         reader.parsed.extend(self.environment.sources.iter().cloned());
-        last.into_iter().for_each(|source| reader.read_source(source));
+        reader.parsed.extend(self.read_command_line());
+        reader.insert_consul_files();
 
-        let SourceReader { mut parsed, warnings, .. } = reader;
-        parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
+        let SourceReader { parsed, warnings, .. } = reader;
         let text_only = self.text_only;
         let refuses_faults = self.refuses_faults;
         let mut config =
@@ -96,35 +103,62 @@ impl ConfigSources {
 
     /// Returns the files that [`ConfigSources::read`] would read now.
     pub(crate) fn file_paths(&self) -> Vec<PathBuf> {
-        let named = self.files.iter().filter_map(|source| match source {
-            ConfigSource::Path(path) => Some(path),
-            ConfigSource::Fragment(_) => None,
-        });
         let is_read = |path: &PathBuf| matches!(DirectoryFile::of(path, self.format), DirectoryFile::Read(_));
         let expand = |path: &PathBuf| match list_dir(path) {
             Ok(paths) => paths.into_iter().filter(is_read).collect(),
             Err(_) => vec![path.clone()],
         };
-        self.environment.directory.iter().chain(named).flat_map(expand).collect()
+        self.environment.directory.iter().chain(self.named_paths()).flat_map(expand).collect()
+    }
+
+    /// Returns the `-hcl` fragments, followed by the flags.
+    pub(crate) fn read_command_line(&self) -> Vec<ParsedSource> {
+        let mut parsed = Vec::new();
+        for source in &self.files {
+            if let ConfigSource::Fragment(text) = source {
+                parsed.push(parse_inline(text.as_bytes(), "-hcl", ConfigFormat::Hcl));
+            }
+        }
+        parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
+        parsed
+    }
+
+    fn named_paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.files.iter().filter_map(|source| match source {
+            ConfigSource::Path(path) => Some(path),
+            ConfigSource::Fragment(_) => None,
+        })
     }
 
     fn names_path(&self, path: &Path) -> bool {
-        self.files.iter().any(|source| matches!(source, ConfigSource::Path(named) if named == path))
+        self.named_paths().any(|named| named == path)
     }
 }
 
 impl SourceReader {
-    fn read_source(&mut self, source: &ConfigSource) {
-        match source {
-            ConfigSource::Path(path) if path.is_dir() => self.read_directory(path),
-            ConfigSource::Path(path) => match self.forced.or(format_of(path)) {
-                Some(format) => self.parsed.push(read_file(path, format)),
-                None => {
-                    let advice = "the file name must end in .hcl or .json; otherwise pass -config-format=hcl or json";
-                    self.parsed.push(Err(about_file(path, advice)));
-                }
-            },
-            ConfigSource::Fragment(text) => self.parsed.push(parse_inline(text.as_bytes(), "-hcl", ConfigFormat::Hcl)),
+    fn read_path(&mut self, path: &Path) {
+        if path.is_dir() {
+            return self.read_directory(path);
+        }
+        self.parsed.push(self.forced.map_or_else(|| parse_file(path), |format| read_file(path, format)));
+    }
+
+    /// Reads the files that each source names in `takeover.config`, and places them before it.
+    fn insert_consul_files(&mut self) {
+        for source in std::mem::take(&mut self.parsed) {
+            let mut paths = Vec::<String>::new();
+            for node in source.iter().flat_map(|source| source.find(CONSUL_CONFIG_KEY)) {
+                // `check_keys` reports invalid values.
+                let _ = paths.accept(&node.value);
+            }
+            let mut consul = Self { forced: None, parsed: Vec::new(), warnings: Vec::new() };
+            for path in paths {
+                consul.read_path(Path::new(&path));
+            }
+            self.warnings.append(&mut consul.warnings);
+            self.parsed.extend(consul.parsed.iter().flatten().filter_map(agent_token_source).map(Ok));
+            self.parsed.extend(consul.parsed.into_iter().map(|file| file.map(without_cluster_keys)));
+            self.parsed.push(source);
         }
     }
 
@@ -166,6 +200,17 @@ pub(crate) fn list_dir(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     paths.retain(|path| !path.is_dir());
     paths.sort();
     Ok(paths)
+}
+
+/// Parses a file in the format that its name implies.
+pub(crate) fn parse_file(path: &Path) -> ParsedSource {
+    match format_of(path) {
+        Some(format) => read_file(path, format),
+        None if !path.exists() => read_file(path, ConfigFormat::Hcl),
+        None => {
+            Err(about_file(path, "the file name must end in .hcl or .json; otherwise pass -config-format=hcl or json"))
+        }
+    }
 }
 
 fn read_file(path: &Path, format: ConfigFormat) -> ParsedSource {

@@ -499,7 +499,8 @@ impl ServiceList<'_> {
                 .graceful(|stop| async move { watches.run(agent, trust, stop).await });
         }
 
-        if let (Some(sources), Some(read_at)) = (sources.clone(), settings.auto_reload_since) {
+        if let (Some(mut sources), Some(read_at)) = (sources.clone(), settings.auto_reload_since) {
+            sources.files.extend(ConfigSources::of_paths(&settings.takeover.config_paths).files);
             let tls = node.settings.tls.subscribe();
             let files = ConfigFileWatch { sources, read_at, tls, reloads: shared.reloads.clone() };
             list.service("automatic reload", Consensus, Serving).endless(files.run());

@@ -19,7 +19,7 @@ use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 use self::running_inviter::RunningInviter;
 use super::generated_config::GeneratedConfig;
 use super::host_address::require_own_address;
-use super::host_config::HostConfig;
+use super::host_config::{HostConfig, has_migrated_port};
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
@@ -209,7 +209,9 @@ impl HostSetup {
         let is_server = code.role == InvitedRole::Server;
         let config = self.new_config(&code.datacenter, &code.datacenter, &code.domain, is_server);
         let advertise = self.choose_address(code).await?;
-        let plan = self.plan(HostConfig { invitation: Some(code.id.clone()), advertise, ..config })?;
+        let has_migrated_ports = has_migrated_port(&code.addresses);
+        let plan =
+            self.plan(HostConfig { invitation: Some(code.id.clone()), advertise, has_migrated_ports, ..config })?;
         let node = plan.settings.identity.name.clone();
         let claims = |secrets: &HostSecrets| {
             Ok(ApplicantClaims::Host { node: node.clone(), is_server, token: secrets.key.token(), is_returning: false })
@@ -341,7 +343,7 @@ impl HostSetup {
     }
 
     /// Returns the settings as they are before this command, which may be incomplete.
-    pub(super) fn current_settings(&self) -> anyhow::Result<Box<Settings>> {
+    pub fn current_settings(&self) -> anyhow::Result<Box<Settings>> {
         let mut sources = ConfigSources { text_only: true, ..self.sources.clone() };
         let generated = self.config_dir.join(ENROLLED_CONFIG_FILE);
         if generated.try_exists().with_context(|| format!("cannot read {}; run this as root", generated.display()))? {
@@ -367,6 +369,7 @@ impl HostSetup {
             servers: Vec::new(),
             server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
+            has_migrated_ports: false,
         }
     }
 

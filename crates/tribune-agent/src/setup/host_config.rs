@@ -46,6 +46,10 @@ ports {
 }
 "#;
 
+/// The ports for RPC, gossip and other datacenters in a datacenter that has come from Consul, which had the usual ones.
+/// Invitations, firewalls and hosts that are off rely on them, so they never move.
+pub(super) const MIGRATED_PORTS: [u16; 3] = [18_300, 18_301, 18_302];
+
 /// The values of the file.
 pub(super) struct HostConfig {
     pub(super) invitation: Option<AclId>,
@@ -65,6 +69,8 @@ pub(super) struct HostConfig {
     /// The DNS names in a host's invitation, each as `host:port` of the RPC port.
     pub(super) server_names: Vec<String>,
     pub(super) gossip_key: String,
+    /// Whether the datacenter's nodes use [`MIGRATED_PORTS`].
+    pub(super) has_migrated_ports: bool,
 }
 
 impl HostConfig {
@@ -73,7 +79,8 @@ impl HostConfig {
         let origin = self.backup.clone().unwrap_or(origin);
         let header = format!("{GENERATED_MARK}{origin}{HEADER_END}, set it in another file, which overrides this one.");
         let role = if self.is_server { SERVER_KEYS.to_owned() } else { self.client_keys() };
-        format!("{header}\n\n{}{role}\n{}", self.identity_keys(), self.security_keys())
+        let ports = if self.has_migrated_ports { format!("\n{}", migrated_ports_text()) } else { String::new() };
+        format!("{header}\n\n{}{role}{ports}\n{}", self.identity_keys(), self.security_keys())
     }
 
     fn client_keys(&self) -> String {
@@ -148,6 +155,20 @@ acl {{
     }
 }
 
+/// Returns whether any of these RPC addresses is that of a server in a datacenter that has come from Consul.
+pub(super) fn has_migrated_port(servers: &[String]) -> bool {
+    let suffix = format!(":{}", MIGRATED_PORTS[0]);
+    servers.iter().any(|address| address.ends_with(&suffix))
+}
+
+pub(super) fn migrated_ports_text() -> String {
+    let [server, serf_lan, serf_wan] = MIGRATED_PORTS;
+    format!(
+        "# This datacenter has come from Consul, which had the usual ports for other nodes.\n\
+         ports {{\n  server   = {server}\n  serf_lan = {serf_lan}\n  serf_wan = {serf_wan}\n}}\n"
+    )
+}
+
 /// Returns how the header names an invitation.
 pub(super) fn invitation_origin(id: &AclId) -> String {
     format!("invitation {id}")
@@ -176,6 +197,7 @@ mod tests {
             servers: Vec::new(),
             server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
+            has_migrated_ports: false,
         };
         let files = vec![ConfigSource::Fragment(config.to_hcl())];
         let sources = ConfigSources { files, text_only: true, ..ConfigSources::default() };

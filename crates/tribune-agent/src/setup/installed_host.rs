@@ -53,6 +53,11 @@ impl InstalledHost {
         Ok(Some(Self { settings, data_dir, is_configured_by_hand: has_run && !is_enrolled, config_dir }))
     }
 
+    /// Returns whether a setup has written its configuration, or an agent has run. Otherwise a `join` was interrupted.
+    pub fn is_set_up(&self) -> bool {
+        self.config_dir.is_some() || self.data_dir.join(MARKER_FILE).exists()
+    }
+
     /// Returns whether an agent may be running in the data directory.
     pub fn is_running(&self) -> bool {
         lock_if_used(&self.data_dir).is_err()

@@ -1,29 +1,31 @@
 //! What `tribune init` and `tribune join -invite-file` share: their flags, and starting the agent afterward.
 
-mod membership_check;
+pub(super) mod membership_check;
 mod web_ui;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::SocketAddr as UnixSocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use nix::unistd::{Uid, User};
 use serde_json::json;
 use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
+use tribune_agent::setup::from_consul::ConvertedHost;
 use tribune_agent::setup::{
     CONFIG_DIR, FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
 };
-use tribune_agent::shell::withhold_secrets;
 use tribune_core::DatacenterName;
 
 use super::backup::schedule::describe_backups;
 use super::connection::block_on;
+use super::from_consul::{ConsulHost, FromConsulArguments, describe_next_steps};
 use super::output::{CommandResult, OutputFormat};
+use super::program::run_program;
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
 
 pub(super) const DATA_DIR: &str = "/var/lib/tribune";
@@ -59,6 +61,8 @@ pub(super) struct HostArguments {
     #[arg(long)]
     no_verify: bool,
     #[command(flatten)]
+    pub(super) consul: FromConsulArguments,
+    #[command(flatten)]
     pub(super) format: OutputFormat,
 }
 
@@ -87,10 +91,14 @@ impl HostArguments {
     pub(super) fn to_setup(&self) -> anyhow::Result<HostSetup> {
         let config_dir = std::path::absolute(self.config_dir.as_deref().unwrap_or(Path::new(CONFIG_DIR)))?;
         let is_for_package = config_dir == Path::new(CONFIG_DIR) && Uid::effective().is_root();
-        let user = match User::from_name(PACKAGE_NAME) {
-            Ok(user) if is_for_package => user,
-            _ => None,
-        };
+        let mut owner = if is_for_package { package_user() } else { None };
+        // During a migration, the agent runs as Consul's user.
+        if let Some(owner) = &mut owner
+            && ConvertedHost::in_directory(&config_dir).is_in_front_of_consul()
+            && let Ok(dir) = std::fs::metadata(DATA_DIR)
+        {
+            owner.user = dir.uid();
+        }
         Ok(HostSetup {
             sources: ConfigSources { files: other_files(&config_dir)?, ..ConfigSources::default() },
             config_dir,
@@ -98,7 +106,7 @@ impl HostArguments {
             default_data_dir: Some(DATA_DIR.into()),
             node: self.node.clone(),
             advertise: self.advertise.clone(),
-            owner: user.map(|user| FileOwner { user: user.uid.as_raw(), group: user.gid.as_raw() }),
+            owner,
             patience: PATIENCE,
             verifies: !self.no_verify,
             is_unattended: false,
@@ -156,6 +164,30 @@ impl HostArguments {
             self.format.explain(format!("    {invite}\n"))?;
         }
 
+        self.print_result(outcome, changes_service)
+    }
+
+    /// Like [`Self::finish`], on a host whose clients then go from Consul to Tribune.
+    pub(super) fn finish_from_consul(
+        &self,
+        host: &ConsulHost,
+        setup: &HostSetup,
+        outcome: &HostOutcome,
+        claim: SetupClaim<'_>,
+    ) -> CommandResult {
+        let changes_service = systemctl(&["is-active"]).is_err() || systemctl(&["is-enabled"]).is_err();
+        self.explain_locations(setup, outcome)?;
+        host.prepare_start(&outcome.settings)?;
+        self.start_agent(outcome, claim)?;
+        self.format.explain(host.redirect_clients(&outcome.settings)?)?;
+        describe_backups(outcome, true, &self.format)?;
+        if outcome.has_management_token {
+            self.format.explain(describe_next_steps())?;
+        }
+        self.print_result(outcome, changes_service)
+    }
+
+    fn print_result(&self, outcome: &HostOutcome, changes_service: bool) -> CommandResult {
         let settings = &outcome.settings;
         let result = json!({
             "Changed": outcome.is_new || outcome.has_new_address || changes_service,
@@ -194,7 +226,7 @@ impl HostArguments {
         let mut others = own_addresses();
         others.retain(|other| *other != address && other.is_ipv4() == address.is_ipv4());
         // Only the address of a first server has not been tried by another host.
-        if others.is_empty() || self.advertise.is_some() || !outcome.has_management_token {
+        if others.is_empty() || self.advertise.is_some() || self.consul.from_consul || !outcome.has_management_token {
             return format!("Address:          {address}\n");
         }
         format!(
@@ -228,6 +260,12 @@ impl HostArguments {
         }
         Ok(())
     }
+}
+
+/// Returns the user that the package has created for the agent.
+pub(super) fn package_user() -> Option<FileOwner> {
+    let user = User::from_name(PACKAGE_NAME).ok()??;
+    Some(FileOwner { user: user.uid.as_raw(), group: user.gid.as_raw() })
 }
 
 /// Returns the prefix for a suggested command. A user who has set a host up without root owns its files and its agent.
@@ -278,11 +316,7 @@ fn other_files(dir: &Path) -> anyhow::Result<Vec<ConfigSource>> {
 }
 
 pub(super) fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    let mut command = Command::new("systemctl");
-    withhold_secrets(&mut command);
-    let output = command.args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
+    run_program("systemctl", &[arguments, &[PACKAGE_NAME]].concat(), "").map(drop)
 }
 
 fn wait_for_setup(data_dir: &Path) -> anyhow::Result<()> {

@@ -2,8 +2,10 @@
 
 use anyhow::{anyhow, ensure};
 use tribune_agent::config::settings::naming::parse_datacenter;
+use tribune_agent::setup::HostOutcome;
 
 use super::backup::restore::BackupRestoreArguments;
+use super::from_consul::ConsulHost;
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
@@ -15,10 +17,10 @@ use super::output::CommandResult;
 #[derive(Debug, clap::Args)]
 pub(super) struct InitDatacenterArguments {
     /// Name of the datacenter.
-    #[arg(long, value_name = "NAME", default_value = "dc1")]
+    #[arg(long, value_name = "NAME", default_value = "dc1", conflicts_with = "from_consul")]
     datacenter: String,
     /// DNS domain of the federation.
-    #[arg(long, value_name = "NAME", default_value = "consul")]
+    #[arg(long, value_name = "NAME", default_value = "consul", conflicts_with = "from_consul")]
     domain: String,
     #[command(flatten)]
     host: HostArguments,
@@ -27,6 +29,9 @@ pub(super) struct InitDatacenterArguments {
 }
 
 pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
+    if arguments.host.consul.from_consul {
+        return run_from_consul(arguments);
+    }
     let datacenter = parse_datacenter(&arguments.datacenter).map_err(|reason| anyhow!("-datacenter {reason}"))?;
     ensure!(!arguments.domain.is_empty(), "-domain cannot be empty");
     let setup = arguments.host.to_setup()?;
@@ -35,10 +40,24 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
         return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), true);
     }
     let outcome = setup.init(&datacenter, &arguments.domain)?;
-    let success = if outcome.is_new {
+    arguments.host.finish(&setup, &outcome, SetupClaim::local(&describe_success(&outcome)), outcome.is_new)
+}
+
+fn run_from_consul(arguments: &InitDatacenterArguments) -> CommandResult {
+    ensure!(arguments.backup.restore.is_none(), "-restore cannot be combined with -from-consul");
+    let host = ConsulHost::find()?;
+    let consul = &host.consul;
+    consul.require_first_server()?;
+    let (setup, outcome) =
+        host.enroll(&arguments.host, |setup| setup.init(&consul.settings.datacenter, &consul.domain()))?;
+    arguments.host.finish_from_consul(&host, &setup, &outcome, SetupClaim::local(&describe_success(&outcome)))
+}
+
+fn describe_success(outcome: &HostOutcome) -> String {
+    let datacenter = &outcome.settings.datacenter;
+    if outcome.is_new {
         format!("Initialized datacenter {datacenter}.\n")
     } else {
         format!("Datacenter {datacenter} is already initialized on this host.\n")
-    };
-    arguments.host.finish(&setup, &outcome, SetupClaim::local(&success), outcome.is_new)
+    }
 }

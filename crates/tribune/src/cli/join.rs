@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
-use tribune_agent::setup::{HostSetup, InstalledHost, RunningInviter};
+use tribune_agent::setup::{HostOutcome, HostSetup, InstalledHost, RunningInviter};
 use tribune_api::invitation::InvitationCode;
 use tribune_client::{agent, federation};
 use tribune_core::acl::InvitedRole;
 use tribune_os::SECRET_FILE_BYTES_MAX;
 
 use super::connection::{ConnectionArguments, block_on};
+use super::from_consul::ConsulHost;
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
@@ -70,13 +71,14 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
         _ => {}
     }
 
+    let consul = if arguments.host.consul.from_consul { Some(ConsulHost::find_invited(code)?) } else { None };
     let mut setup = arguments.host.to_setup()?;
     let was_running = InstalledHost::find(&setup).ok().flatten().is_some_and(|host| host.is_running());
-    if arguments.wan {
-        ask_running_server(&mut setup, &arguments.connection, code);
+    let outcome;
+    match &consul {
+        Some(host) => (setup, outcome) = host.enroll(&arguments.host, |setup| redeem(arguments, setup, code))?,
+        None => outcome = redeem(arguments, &mut setup, code)?,
     }
-    eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
-    let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
     let describe = |verb: &str| match role {
         InvitedRole::Datacenter { name, .. } => format!("Datacenter {name} {verb} {}.\n", code.datacenter),
@@ -88,14 +90,26 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     let unverified = describe(if outcome.is_new { "is set up to join" } else { "is already set up to join" });
     let inviter = arguments.wan.then_some(&code.datacenter);
     let claim = SetupClaim { verified: &verified, unverified: &unverified, inviter };
-    let exit_code = arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)?;
+    let exit_code = match &consul {
+        Some(host) => arguments.host.finish_from_consul(host, &setup, &outcome, claim)?,
+        None => arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)?,
+    };
 
     // An agent that was stopped finds out only now that the primary is running, and then ignores the invitation.
-    if arguments.wan && outcome.is_new && !outcome.has_management_token && !was_running && !arguments.force {
+    let has_started_existing = outcome.is_new && !outcome.has_management_token && !was_running;
+    if arguments.wan && has_started_existing && !arguments.force {
         ask_running_server(&mut setup, &arguments.connection, code);
         setup.require_same_inviter(code, &outcome.settings)?;
     }
     Ok(exit_code)
+}
+
+fn redeem(arguments: &JoinArguments, setup: &mut HostSetup, code: &InvitationCode) -> anyhow::Result<HostOutcome> {
+    if arguments.wan {
+        ask_running_server(setup, &arguments.connection, code);
+    }
+    eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
+    block_on(Box::pin(setup.join(code, arguments.force)))
 }
 
 /// Asks this host's agent for what is in its Raft log and not in the configuration, such as a new primary.

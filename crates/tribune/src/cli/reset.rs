@@ -9,6 +9,7 @@ use tribune_api::agent::AgentFacts;
 use tribune_client::{agent, operator};
 
 use super::connection::{ConnectionArguments, block_on};
+use super::from_consul::removal::MigratingHost;
 use super::host_setup::{HostArguments, systemctl};
 use super::output::{CommandResult, print, succeed_with};
 
@@ -16,10 +17,13 @@ use super::output::{CommandResult, print, succeed_with};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+const RESET: &str = "This host was reset, and is ready for `tribune join` or `tribune init`.\n";
+
 /// Undoes init or join on this host, so that it can be set up again.
 ///
 /// Leaves the datacenter, stops the packaged service, frees the host's name, and removes its key, the agent's data
-/// and the generated configuration. Your own files and backups stay. Refuses if the datacenter could lose its quorum or its only copy of the data.
+/// and the generated configuration. Your own files and backups stay. Refuses if the datacenter could lose its
+/// quorum or its only copy of the data. During a migration, it gives Consul its clients back.
 #[derive(Debug, clap::Args)]
 pub(super) struct ResetArguments {
     /// Directory with the configuration [default: /etc/tribune.d].
@@ -57,7 +61,12 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         // The default data directory may belong to another agent on this machine.
         setup.default_data_dir = None;
     }
+    let migrating = MigratingHost::find(&setup.config_dir);
     let Some(host) = InstalledHost::find(&setup)? else {
+        if let Some(migrating) = migrating {
+            migrating.remove_files()?;
+            return succeed_with(RESET);
+        }
         return succeed_with("This host is not set up, so there is nothing to reset.\n");
     };
     ensure!(
@@ -68,6 +77,9 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         host.data_dir.display()
     );
 
+    if let Some(migrating) = &migrating {
+        migrating.require_safe_removal(&host)?;
+    }
     if host.is_running() {
         leave(arguments, &host)?;
     }
@@ -77,6 +89,20 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
          (sudo systemctl start tribune) and run this again. If it cannot start, or its datacenter has removed it or is \
          gone: {forced}"
     );
+    // The agent that has left serves nobody, so this comes before anything slow.
+    if let Some(migrating) = &migrating {
+        migrating.remove_rules(&host.settings)?;
+    }
+    stop_agent(&host, has_default_dir)?;
+
+    retire_and_erase(&host, arguments.force)?;
+    if let Some(migrating) = migrating {
+        migrating.remove_files()?;
+    }
+    succeed_with(RESET)
+}
+
+fn stop_agent(host: &InstalledHost, has_default_dir: bool) -> anyhow::Result<()> {
     if has_default_dir && systemctl(&["cat"]).is_ok() {
         systemctl(&["disable", "--now"]).context("failed to stop the agent, so nothing was removed")?;
     }
@@ -84,9 +110,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
     while host.is_running() && Instant::now() < deadline {
         std::thread::sleep(EXIT_POLL_INTERVAL);
     }
-
-    retire_and_erase(&host, arguments.force)?;
-    succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")
+    Ok(())
 }
 
 /// Frees the host's name and removes its files. Prints what was kept, and what is left to do.

@@ -25,7 +25,7 @@ use super::output::{CommandResult, OutputFormat, print, replace_controls};
 use crate::columns::wrap_text;
 use crate::signals::HandledSignals;
 
-const FINISHED: &str = "The takeover is finished. You can stop Consul and remove the takeover blocks.";
+const FINISHED: &str = "The takeover is finished. On each host, run: sudo tribune takeover clean-up";
 
 /// Width of a finding's text.
 const FINDING_COLUMNS: usize = 90;
@@ -47,6 +47,9 @@ pub(super) enum TakeoverCommand {
     /// Ends the migration, so that Consul can be stopped and `undo` is no longer possible. Refused unless Tribune is in
     /// charge. No agent has to restart. Needs a management token.
     Finish(TakeoverArguments),
+    /// On one host, after `finish`: stops Consul, copies its services and settings to /etc/tribune.d, removes the rules
+    /// and units of -from-consul, and restarts the agent on the usual ports. Needs root.
+    CleanUp,
     /// Writes a data directory for a Consul agent, with the node ID, gossip keys, tokens, services and checks of a
     /// stopped Tribune agent. It is for going back to Consul when `undo` is not possible.
     Export(TakeoverExportArguments),
@@ -91,6 +94,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Run(arguments) => (TakeoverAction::Run, arguments),
         TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
         TakeoverCommand::Finish(arguments) => (TakeoverAction::Finish, arguments),
+        TakeoverCommand::CleanUp => return super::from_consul::clean_up::run(),
         TakeoverCommand::Export(arguments) => return export(arguments),
         TakeoverCommand::Import(arguments) => return import::run(arguments),
     };

@@ -19,12 +19,16 @@ const ALIVE: u8 = 1;
 
 /// What a job says about the hosts with each risk, and what to do.
 const DESCRIPTIONS: [(TakeoverRisk, &str, &str); 3] = [
-    (TakeoverRisk::MissingAgents, "Consul members without a Tribune proxy", "Convert them, or stop their Consul."),
+    (
+        TakeoverRisk::MissingAgents,
+        "Consul members without a Tribune proxy",
+        "Run tribune join -from-consul there, or stop their Consul.",
+    ),
     (TakeoverRisk::FailedAgents, "Consul members whose Tribune agent has failed", "Start it, or stop their Consul."),
     (
         TakeoverRisk::BypassedProxy,
         "Hosts whose clients still reach Consul",
-        "Convert them again. Tribune's log there names the port.",
+        "Repeat tribune join -from-consul there. Tribune's log there names the port.",
     ),
 ];
 

@@ -26,8 +26,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Consul's default ports for HTTP, HTTPS and DNS.
 const USUAL_PORTS: [u16; 3] = [8500, 8501, 8600];
 
-/// The source addresses that `configs/takeover/redirect.nft` gives to Tribune's own connections to Consul.
-const OWN_SOURCES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 85, 0, 0), 16);
+/// The source addresses that the rules for nftables give to Tribune's own connections to Consul.
+pub const OWN_SOURCES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 85, 0, 0), 16);
 
 impl TakeoverParticipant {
     /// Tells the leader whether clients bypass this agent, until the migration is finished.

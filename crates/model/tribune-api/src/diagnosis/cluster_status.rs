@@ -65,6 +65,9 @@ pub struct ClusterStatus {
     /// The nodes that fail to keep their idle Consul agent current during a migration.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing_handbacks: Vec<String>,
+    /// The nodes that have not been cleaned up after a migration.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub awaiting_clean_up: Vec<String>,
     /// Nodes that an agent has registered but that have no liveness check, so that their failure would go unnoticed.
     pub unmonitored_nodes: Vec<String>,
     /// The nodes whose agents postpone checks, because they lack file descriptors, memory, ports or processes.

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::agent::MemberBody;
 use crate::takeover::{
-    CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG, UNCOVERED_HOSTS_TAG,
+    CLEAN_UP_TAG, CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG, UNCOVERED_HOSTS_TAG,
 };
 
 /// The servers whose logs explain what is wrong with the idle Consul.
@@ -44,4 +44,9 @@ pub(super) fn failing_handbacks<'a>(members: impl Iterator<Item = &'a MemberBody
         return Vec::new();
     }
     members.filter(|member| member.tags.contains_key(HANDBACK_FAILING_TAG)).map(|member| member.name.clone()).collect()
+}
+
+/// Names the `members` that still have the scaffolding of a finished migration.
+pub(super) fn awaiting_clean_up<'a>(members: impl Iterator<Item = &'a MemberBody>) -> Vec<String> {
+    members.filter(|member| member.tags.contains_key(CLEAN_UP_TAG)).map(|member| member.name.clone()).collect()
 }

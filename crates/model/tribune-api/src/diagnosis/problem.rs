@@ -124,6 +124,8 @@ pub enum ProblemKind {
     ConsulOutdated,
     /// During a migration, writes have reached the idle Consul.
     WritesLost,
+    /// A migration is finished, but hosts still depend on its rules and on Consul's files.
+    CleanUpPending,
     /// An old key of the CA is still trusted.
     CaRotation,
     /// An expelled host's gossip key still works.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use tribune_core::autopilot::TIE_BREAKER_TAG;
 use tribune_core::membership::{MISSING_NOTES, SyncLag, is_liveness_id};
 
-use super::idle_consul::{IdleConsulStatus, failing_handbacks};
+use super::idle_consul::{IdleConsulStatus, awaiting_clean_up, failing_handbacks};
 use super::{
     AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, QuotaStatus, ServerStatus,
 };
@@ -140,6 +140,7 @@ impl From<StatusResponses> for ClusterStatus {
             down_services: responses.services.into_iter().filter(is_down).map(|service| service.name).collect(),
             kept_nodes: kept.into_iter().flatten().map(|check| check.node).collect(),
             stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
+            awaiting_clean_up: awaiting_clean_up(members.iter().filter(|member| is_alive(member))),
             failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
             unmonitored_nodes: responses.unmonitored.into_iter().collect(),
             exhausted_nodes: members.iter().filter(|member| is_exhausted(member)).map(|it| it.name.clone()).collect(),

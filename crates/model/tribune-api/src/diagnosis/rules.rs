@@ -373,13 +373,20 @@ impl Diagnosis<'_> {
             let next = format!("On {first}, check that Consul's agent runs. Tribune's log there has the reason.");
             self.warn(Kind::ConsulOutdated, first, &what, &next);
         }
+        for (first, nodes) in self.split(&status.awaiting_clean_up).filter_map(first_and_more) {
+            let what = format!(
+                "The migration is finished, but Tribune on {nodes} still needs Consul's files and the redirect rules. \
+                 Losing either would cut off its clients."
+            );
+            self.warn(Kind::CleanUpPending, first, &what, "On each such host, run `sudo tribune takeover clean-up`.");
+        }
         let Some(consul) = &status.idle_consul else { return };
         if let Some(hosts) = &consul.uncovered_hosts {
             let what = format!(
                 "Clients on {hosts} do not reach Tribune, which is in charge. What they write to Consul is lost, and \
                  a lock can be granted twice."
             );
-            let next = "Convert those hosts as in step 1 of the migration guide, or stop Consul there.";
+            let next = "On those hosts, run `sudo tribune join -from-consul` with an invitation, or stop Consul.";
             self.fault(Kind::WritesLost, hosts, &what, next);
         }
         if let Some(server) = &consul.refresh_fails_on {

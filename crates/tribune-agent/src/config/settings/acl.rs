@@ -25,6 +25,8 @@ pub struct AclSettings {
     pub requires_key_list: bool,
     /// Whether tokens that are set through the API survive a restart.
     pub persists_tokens: bool,
+    /// Whether an enrolled host without a DNS token uses its own, instead of the default token.
+    pub uses_host_token_for_dns: bool,
     /// Whether global tokens are replicated from the primary datacenter.
     pub replicates_tokens: bool,
     /// Secret of the management token that the leader creates if ACLs are not bootstrapped yet.
@@ -114,6 +116,9 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
 
     let description = "keep the tokens that are set through the API in the data directory";
     let persists_tokens = config.get("acl.enable_token_persistence", true, description);
+    let description = "on an enrolled host without `acl.tokens.dns`, DNS shows the whole catalog; if false, it shows \
+                       what the default token may read, as in Consul";
+    let uses_host_token_for_dns = config.get("acl.enable_host_token_for_dns", true, description);
     let description = "no effect: global tokens are always replicated from the primary datacenter";
     let replicates_tokens = config.get("acl.enable_token_replication", false, description);
     let description = "secret of the management token that the first leader creates";
@@ -132,6 +137,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
         token_ttl,
         requires_key_list,
         persists_tokens,
+        uses_host_token_for_dns,
         replicates_tokens,
         initial_management,
         login: if enabled { login } else { None },

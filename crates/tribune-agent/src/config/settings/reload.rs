@@ -11,7 +11,7 @@ const RELOADABLE_KEYS: &str = "alt_domain check check_ca_bundle checks default_q
     http_config.allowed_hosts http_config.block_endpoints http_config.response_headers http_config.use_cache \
     leave_on_terminate limits.kv_max_value_size limits.request_limits. limits.rpc_max_burst limits.rpc_rate \
     limits.txn_max_req_len locality. log_level max_query_time node_meta recursors server_name service services \
-    session_ttl_min skip_leave_on_interrupt telemetry. ui_config.session_ttl watches";
+    session_ttl_min skip_leave_on_interrupt takeover.agent_token telemetry. ui_config.session_ttl watches";
 
 /// Returns the current time if later changes to files are to be applied automatically.
 pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
@@ -37,6 +37,7 @@ impl Settings {
         self.identity.meta = new.identity.meta;
         self.identity.locality = new.identity.locality;
         self.acl.tokens = new.acl.tokens;
+        self.takeover.agent_token = new.takeover.agent_token;
         self.http = new.http;
         self.ui_session_ttl = new.ui_session_ttl;
         self.api = new.api;

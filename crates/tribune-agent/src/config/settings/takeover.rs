@@ -4,13 +4,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use http::Uri;
 use tribune_api::decode::{DecodeError, ObjectDecoder};
 use tribune_api::hcl::{ConfigNode, ConfigValue};
+use tribune_client::ClientTls;
 use tribune_core::DatacenterName;
+use tribune_core::acl::TokenSecret;
 
+use super::acl::read_token;
 use super::{NetworkSettings, naming};
 use crate::config::Config;
+use crate::config::consul_files::{CONSUL_AGENT_TOKEN_KEY, CONSUL_CONFIG_KEY};
 
 const HTTP: &str = "takeover.http";
 const DNS: &str = "takeover.dns";
@@ -26,6 +31,10 @@ pub struct TakeoverSettings {
     pub agent: Option<ConsulAgentSettings>,
     /// The other datacenters that still run Consul.
     pub datacenters: BTreeMap<DatacenterName, ConsulApiSettings>,
+    /// Consul's configuration files and directories, which this agent reads too.
+    pub config_paths: Vec<PathBuf>,
+    /// What an enrolled host sends to Consul in place of its own token.
+    pub agent_token: Option<TokenSecret>,
 }
 
 /// The Consul agent on this host.
@@ -54,6 +63,27 @@ pub struct ConsulApiSettings {
     pub server_name: String,
 }
 
+impl ConsulApiSettings {
+    /// Reads the certificates for a connection to `url`.
+    pub fn read_tls(&self, url: &Uri) -> anyhow::Result<ClientTls> {
+        let read = |path: &String| {
+            if path.is_empty() {
+                return anyhow::Ok(None);
+            }
+            let text = tribune_os::read_text_file(path, tribune_os::PEM_FILE_BYTES_MAX);
+            Ok(Some(text.with_context(|| format!("cannot read {path}"))?.into_bytes()))
+        };
+        Ok(ClientTls {
+            authorities: read(&self.ca_file)?.into_iter().collect(),
+            certificate: read(&self.cert_file)?,
+            key: read(&self.key_file)?,
+            server_name: Some(self.server_name.clone()).filter(|name| !name.is_empty()),
+            // Plain HTTP must work on a host without a trust store.
+            skip_verify: url.scheme_str() == Some("http"),
+        })
+    }
+}
+
 pub(super) fn resolve_takeover(
     config: &mut Config,
     own: &DatacenterName,
@@ -78,7 +108,14 @@ pub(super) fn resolve_takeover(
     if !is_server && !datacenters.is_empty() {
         config.warn(DATACENTER, "has no effect on a client agent: set it on the servers");
     }
-    TakeoverSettings { agent, datacenters }
+    let description = "Consul's configuration files and directories, which are read before the file that names them, \
+                       without the keys for Consul's cluster, ports and TLS";
+    let config_paths: Vec<String> = config.get(CONSUL_CONFIG_KEY, Vec::new(), description);
+    let config_paths = config_paths.into_iter().map(PathBuf::from).collect();
+    let description = "agent token of Consul, with which an enrolled host writes its node there; defaults to the one in \
+                       `takeover.config`";
+    let agent_token = read_token(config, CONSUL_AGENT_TOKEN_KEY, description);
+    TakeoverSettings { agent, datacenters, config_paths, agent_token }
 }
 
 fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<ConsulAgentSettings> {

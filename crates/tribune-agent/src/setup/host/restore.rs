@@ -12,7 +12,7 @@ use crate::backup::backup_file::BackupManifest;
 use crate::backup::backup_secret::{BackupSecret, generate_backup_secret};
 use crate::backup::restored_state::encode_state;
 use crate::identity::hosts::port_check::own_addresses;
-use crate::setup::host_config::HostConfig;
+use crate::setup::host_config::{HostConfig, has_migrated_port};
 use crate::setup::host_files::{HostContent, HostSecrets};
 use crate::setup::setup_file::PendingSetup;
 
@@ -62,7 +62,9 @@ impl HostSetup {
         }
 
         let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
-        let mut plan = self.plan(HostConfig { backup: Some(backup), ..config })?;
+        // Hosts and other datacenters look for the new server at the ports of the lost ones.
+        let has_migrated_ports = has_migrated_port(&manifest.servers);
+        let mut plan = self.plan(HostConfig { backup: Some(backup), has_migrated_ports, ..config })?;
         let detects_address = self.verifies && self.advertise.is_none() && current.network.rpc.ip().is_unspecified();
         if detects_address
             && let Some(address) = reused_address(&manifest.servers, &own_addresses())

@@ -11,7 +11,7 @@ use crate::cli::flag::config_format_parser;
 
 /// Runs a server or client agent, with health checks, the HTTP API and DNS.
 #[derive(Debug)]
-pub(in super::super) struct AgentArguments(pub(super) ConfigSources);
+pub(in super::super) struct AgentArguments(pub(in super::super) ConfigSources);
 
 /// A flag that sets a configuration key.
 struct ConfigFlag {

@@ -24,20 +24,24 @@ const LIVENESS_CHECK: &str = "serfHealth";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns a client for the agent, unless it has no operator socket.
-pub(super) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>> {
+pub(in crate::cli) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>> {
     let Some(socket) = settings.operator_socket_path() else { return Ok(None) };
-    let address = format!("unix://{}", socket.display());
-    Ok(Some(Client::new(Config {
+    Ok(Some(Client::new(impatient_config(&format!("unix://{}", socket.display()))?)?))
+}
+
+/// Returns the configuration of a client that reports each failure at once, for [`repeat_check`].
+pub(in crate::cli) fn impatient_config(address: &str) -> anyhow::Result<Config> {
+    Ok(Config {
         addresses: vec![address.parse::<AgentAddress>()?],
         retry: RetryPolicy::without_retries(),
         breaker: BreakerThresholds::disabled(),
         request_timeout: REQUEST_TIMEOUT,
         fallback_responses_max: 0,
         ..Config::default()
-    })?))
+    })
 }
 
-pub(super) async fn wait_for_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+pub(in crate::cli) async fn wait_for_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let Err(failure) = repeat_check(|| check_membership(client, settings)).await else { return Ok(()) };
     bail!(
         "the agent is running, but is not a working member of {}: {failure:#}. Check `journalctl -u tribune`, the \
@@ -59,7 +63,9 @@ pub(super) async fn wait_for_link(client: &Client, inviter: &DatacenterName) -> 
 }
 
 /// Repeats a check until it passes or the time is up, and returns its last result.
-async fn repeat_check<F: Future<Output = anyhow::Result<()>>>(check: impl Fn() -> F) -> anyhow::Result<()> {
+pub(in crate::cli) async fn repeat_check<F: Future<Output = anyhow::Result<()>>>(
+    check: impl Fn() -> F,
+) -> anyhow::Result<()> {
     let mut failure = anyhow!("it does not respond");
     let polling = async {
         while let Err(error) = Box::pin(check()).await {

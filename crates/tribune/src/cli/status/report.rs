@@ -64,7 +64,7 @@ impl ReportStyle {
 const MARK: &str = "! ";
 
 const ANONYMOUS_ALLOWED: &str = "Anonymous requests are allowed. To close that, give the applications tokens \
-    (`tribune acl status` shows what they need). Then, on each host, delete /etc/tribune.d/open-acls.hcl or whatever \
+    (`tribune acl status` shows what they need). Then, on each host, delete /etc/tribune.d/01-open-acls.hcl or whatever \
     else sets acl.default_policy, and restart the agent.";
 
 /// Renders the full report.
@@ -526,6 +526,7 @@ mod tests {
             kept_nodes: Vec::new(),
             stalled_nodes: Vec::new(),
             failing_handbacks: Vec::new(),
+            awaiting_clean_up: Vec::new(),
             unmonitored_nodes: Vec::new(),
             idle_tribune: None,
             allows_anonymous: false,
