@@ -49,7 +49,10 @@ impl AgentAuthorizer {
     }
 
     async fn authorize_without_certificate(&self, secret: &TokenSecret) -> Option<Authority> {
-        self.datacenter.default_policy()?;
+        // If the default is to allow, every caller has `agent:write`, and this would take its other permissions away.
+        if self.datacenter.default_policy()? == DefaultPolicy::Allow {
+            return None;
+        }
         let renewal = self.renewal.as_ref()?;
         renewal.confirms_agent_write(secret).await.then(|| {
             let rules = [Rule::exact(Resource::Agent, renewal.node.as_str(), AccessLevel::Write)];
