@@ -6,7 +6,7 @@ mod shortest_path;
 
 use std::collections::BTreeSet;
 
-use crate::fixtures::migration_guides::{LIVE, OFFLINE, PORTS};
+use crate::fixtures::migration_guides::{LIVE, OFFLINE};
 use crate::fixtures::{guides, page};
 
 #[test]
@@ -30,6 +30,6 @@ fn an_assertion_cannot_change_the_cluster() {
 fn every_shell_block_is_run_or_has_a_skip_reason() {
     let steps = page::read_all();
     let written: BTreeSet<&str> = steps.iter().map(|step| step.guide.as_str()).collect();
-    let run: BTreeSet<&str> = guides::ALL.concat().into_iter().chain([LIVE, PORTS, OFFLINE]).collect();
+    let run: BTreeSet<&str> = guides::ALL.concat().into_iter().chain([LIVE, OFFLINE]).collect();
     assert_eq!(written, run, "each guide of the manual needs a test, and a list in fixtures/guides.rs");
 }

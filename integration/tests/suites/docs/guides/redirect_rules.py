@@ -1,4 +1,4 @@
-"""Checks where the translation rules send each port: redirect_rules.py NFT RULES
+"""Checks where the translation rules send each port: redirect_rules.py NFT WAY_TO_CONSUL RULES
 
 Runs in a network namespace of its own, in which plain sockets stand for the two agents.
 """
@@ -6,9 +6,8 @@ import collections
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
-NFT, RULES = sys.argv[1], Path(sys.argv[2]).read_text()
+NFT, WAY_TO_CONSUL, RULES = sys.argv[1:]
 socket.setdefaulttimeout(20)
 
 
@@ -43,8 +42,8 @@ def check_way_to_consul():
 subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 listeners = {port: socket.create_server(("127.0.0.1", port)) for port in [8500, 8600, 28500, 28501, 28600]}
 
-# The guide first loads the rules without those for clients.
-nft("-f", "-", text="".join(line for line in RULES.splitlines(True) if "jump to_tribune" not in line))
+# A setup first loads the rules without those for clients.
+nft("-f", "-", text=WAY_TO_CONSUL)
 check_way_to_consul()
 assert source_of(8500, 8500) == "127.0.0.1"
 

@@ -1,7 +1,10 @@
-//! Loads `configs/takeover/redirect.nft` in a network namespace, and sends connections through it. Needs no Consul.
+//! Loads the rules of `-from-consul` in a network namespace, and sends connections through them. Needs no Consul.
 
 use std::ffi::OsStr;
+use std::net::SocketAddr;
 use std::process::Command;
+
+use tribune_agent::setup::from_consul::RedirectRules;
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
@@ -21,9 +24,12 @@ pub(crate) fn newer_nft() -> std::ffi::OsString {
 }
 
 fn check_rules(nft: &OsStr) {
-    let rules = crate::repository().join("configs/takeover/redirect.nft");
+    let listener = |ip: [u8; 4], port| [SocketAddr::from((ip, port))];
+    let rules =
+        RedirectRules::new(&listener([127, 0, 0, 1], 8500), &listener([0; 4], 8501), &listener([127, 0, 0, 1], 8600));
     let mut command = Command::new("unshare");
-    command.args(["--net", "python3", "-c", include_str!("redirect_rules.py")]).arg(nft).arg(rules);
+    command.args(["--net", "python3", "-c", include_str!("redirect_rules.py")]).arg(nft);
+    command.args([rules.way_to_consul(), rules.complete()]);
     let output = command.output().expect("failed to run unshare");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

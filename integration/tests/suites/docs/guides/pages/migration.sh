@@ -1,41 +1,48 @@
-# The hidden steps and the assertions for the guide "migration" and the guide "migration-ports". See fixtures/page.rs.
+# The hidden steps and the assertions for the guide "migration". See fixtures/page.rs.
+# The tests in suites/consul/guides.rs first run consul.sh, which leaves its files in $work.
 
 shared=$LAB/applications
+work=$LAB/home/admin/migration
 
-fixture() {
-    bash "$LAB/consul.sh" federated
-}
+has() { grep -qF " $1 " "$work/features"; }
+management_token() { if has acls; then cat "$work/management.token"; fi; }
+client_hosts() { if has federated; then echo web1 web3; else echo web1; fi; }
+consul_hosts() { (cd "$work" && echo server? web?); }
 
-# token_status SERVER SECRET STATUS
+# token_status HOST SECRET STATUS
 token_status() {
-    [ "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$CONSUL_CACERT" -H "X-Consul-Token: $2" \
-        "$1/v1/acl/token/self")" = "$3" ]
+    [ "$(curl -s -o /dev/null -w '%{http_code}' -H "X-Consul-Token: $2" "$1:8500/v1/acl/token/self")" = "$3" ]
 }
 
-# Starts ../applications.py in both datacenters, unless it is running.
+# Starts ../applications.py in each datacenter.
 applications_run() {
-    if [ -e "$shared" ]; then return; fi
     sudo install -d -o reader "$shared"
     mkdir "$shared"/{valid,revoked,rounds}
-    cp app.token consul-agent-ca.pem connect-ca.pem "$shared"
+    cp "$work/app.token" "$shared"
+    if has tls; then cp "$work/consul-agent-ca.pem" "$shared"; fi
     : >"$LAB/logs.d/violations"
-    for _ in 1 2; do create_token consul_has_replicated; done
-    ssh web1 python3 "$LAB/applications.py" dc1 dc2 10.0.2.11 &>"$LAB/logs.d/web1-applications" &
-    ssh web3 python3 "$LAB/applications.py" dc2 dc1 10.0.1.11 &>"$LAB/logs.d/web3-applications" &
-    eventually test -e "$shared/dc1.started" -a -e "$shared/dc2.started"
+    if has acls; then
+        for _ in 1 2; do create_token consul_has_replicated; done
+    fi
+    if has federated; then
+        ssh web1 python3 "$LAB/applications.py" dc1 dc2 web3 &>"$LAB/logs.d/web1-applications" &
+        ssh web3 python3 "$LAB/applications.py" dc2 dc1 web1 &>"$LAB/logs.d/web3-applications" &
+        eventually test -e "$shared/dc2.started"
+    else
+        ssh web1 python3 "$LAB/applications.py" dc1 &>"$LAB/logs.d/web1-applications" &
+    fi
+    eventually test -e "$shared/dc1.started"
 }
 
-put_token() {
-    curl -fsS --cacert "$CONSUL_CACERT" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT -d {} "$dc1/v1/acl/token"
-}
+put_token() { curl -fsS -H "X-Consul-Token: $(management_token)" -X PUT -d {} web1:8500/v1/acl/token; }
 
 tribune_has_replicated() {
-    token_status "$dc2" "$1" 200
+    for host in $(client_hosts); do token_status "$host" "$1" 200 || return; done
 }
 
 # After a failed request to the primary, Consul's own replication can skip a token until the next one is written.
 consul_has_replicated() {
-    if token_status "$dc2" "$1" 200; then return; fi
+    if tribune_has_replicated "$1"; then return; fi
     put_token >/dev/null
     return 1
 }
@@ -49,39 +56,24 @@ create_token() {
     jq -r .AccessorID <<<"$token" >"$shared/valid/$secret"
 }
 
-# Revokes the oldest global token. From then on, the applications expect both datacenters to reject it.
-revoke_token() {
+# replace_token CONDITION: revokes the oldest global token, which all datacenters must then reject, and creates one.
+replace_token() {
     local secret
+    if ! has acls; then return; fi
     secret=$(ls -t "$shared/valid" | tail -n 1)
     mv "$shared/valid/$secret" "$shared/"
-    curl -fsS --cacert "$CONSUL_CACERT" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X DELETE \
-        "$dc1/v1/acl/token/$(<"$shared/$secret")"
-    for server in "$dc1" "$dc2"; do eventually token_status "$server" "$secret" 403; done
+    curl -fsS -H "X-Consul-Token: $(management_token)" -X DELETE "web1:8500/v1/acl/token/$(<"$shared/$secret")"
+    for host in $(client_hosts); do eventually token_status "$host" "$secret" 403; done
     mv "$shared/$secret" "$shared/revoked/"
+    create_token "$1"
 }
 
-a_token_is_replaced() {
-    revoke_token
-    create_token tribune_has_replicated
-}
-
-a_token_is_replaced_in_consul() {
-    revoke_token
-    create_token consul_has_replicated
-}
-
-# Consul starts first, and must not get its old clients back.
-the_rules_return_after_a_reboot() {
-    for unit in tribune consul; do crash server3 "$unit"; done
-    ssh server3 'sudo nft flush ruleset && sudo systemctl start consul'
-    eventually ssh server3 'curl -fs 127.0.0.1:18500/v1/status/leader | grep :8300'
-    fails ssh server3 curl -s 127.0.0.1:8500/v1/status/leader
-    ssh server3 sudo systemctl start tribune
-}
+a_token_is_replaced() { replace_token tribune_has_replicated; }
+a_token_is_replaced_in_consul() { replace_token consul_has_replicated; }
 
 # Consul accepts 200 connections from one address, and answers further ones with 429.
 many_watchers_fit() {
-    ssh server2 python3 - <<'END'
+    ssh server1 python3 - <<'END'
 import socket
 watchers = [socket.create_connection(("127.0.0.1", 8500), source_address=(f"127.1.0.{n % 4 + 1}", 0)) for n in range(400)]
 for watcher in watchers:
@@ -91,78 +83,26 @@ assert statuses == {b"HTTP/1.1 200"}, statuses
 END
 }
 
-status_says() {
-    { tribune status -http-addr="$dc1" || true; } | tr -s '\n ' ' ' | grep -F "$1"
-}
+status_has() { { ssh server1 sudo tribune status || true; } | tr -s '\n ' ' ' | grep -F "$1"; }
 
-# is_reported HOST RISK: status and finish fail because of the host.
-is_reported() {
-    eventually status_says "Clients on $1 do not reach Tribune"
-    fails tribune status -http-addr="$dc1"
-    { tribune takeover finish -http-addr="$dc1" 2>&1 || true; } | grep -F -- "-accept=$2"
-}
+hosts_are_reminded() { eventually status_has 'sudo tribune takeover clean-up'; }
 
-hosts_left_behind_are_noticed() {
-    # A host from an old image.
-    ssh web1 sudo tar -C /etc/consul.d -c consul.hcl federation.hcl consul-agent-ca.pem |
-        ssh web2 sudo tar -C /etc/consul.d -x
-    ssh web2 sudo sed -i '/^acl/s/}$/,tokens{agent=\"'"$CONSUL_HTTP_TOKEN"'\"}}/' /etc/consul.d/consul.hcl
-    ssh web2 sudo systemctl start consul
-    is_reported web2 missing-agents
-    ssh web2 consul leave -token="$CONSUL_HTTP_TOKEN"
-
-    # A conversion that has stopped before its last rules, and a connection from that time.
-    ssh server2 "grep -v 'jump to_tribune' /etc/tribune-redirect.nft | sudo nft -f -"
-    is_reported server2 bypassed-proxy
-    ssh server2 'curl -s "127.0.0.1:8500/v1/kv/none?index=99999999999&wait=5m&token='"$CONSUL_HTTP_TOKEN"'"' &>/dev/null &
-    eventually ssh server2 "ss -Htnp dst :8500 | grep curl"
-    ssh server2 sudo nft -f /etc/tribune-redirect.nft
-    ssh server2 sudo bash -e <convert.sh
-    fails ssh server2 "ss -Htnp dst :8500 | grep curl"
-    eventually tribune status -http-addr="$dc1"
-}
-
-root_token_of() { ssh "$1" sudo cat /etc/tribune.d/root.hcl | cut -d '"' -f 4; }
-
-root_tokens_are_local() {
-    token_status "$dc1" "$(root_token_of server1)" 200
-    token_status "$dc2" "$(root_token_of server1)" 403
-    token_status "$dc2" "$(root_token_of server4)" 200
-    token_status "$dc1" "$(root_token_of server4)" 403
-}
-
-recovers_agent() { ssh web1 curl -fs -o /dev/null -H "X-Consul-Token:$(<recovery.token)" 127.0.0.1:8500/v1/agent/self; }
-
-the_recovery_token_works() {
-    ssh web1 sudo cat /etc/consul.d/00-takeover.hcl | cut -d '"' -f 2 >recovery.token
-    recovers_agent
-}
-
-# The hosts start again without nftables and Consul, and what was created for the migration is gone.
-nothing_of_the_migration_is_needed() {
-    for host in server3 web1; do
-        ssh "$host" 'sudo nft flush ruleset && sudo rm -r /usr/sbin/nft /usr/bin/consul /var/lib/consul'
-        ssh "$host" sudo systemctl restart tribune
-        eventually ssh "$host" 'dig +short @127.0.0.1 -p 8600 web.service.consul | grep -x 10.0.1.21'
-        eventually ssh "$host" curl -fs 127.0.0.1:8500/v1/status/leader
-    done
-    eventually tribune status
-    fails recovers_agent
-    tribune acl policy list >policies
-    fails grep tribune-setup policies
-}
+restarts_are_expected() { touch "$shared/restarts"; }
 
 data_is_intact() {
-    . ./assert-intact
+    . "$work/assert-intact"
 }
 
 # wait_for_rounds COUNT FILE...
 wait_for_rounds() {
     local file
     local -A targets
-    for file in "${@:2}"; do targets[$file]=$(($(grep -c . "$file") + $1)); done
+    for file in "${@:2}"; do targets[$file]=$(($(grep -c . "$file" || true) + $1)); done
     for file in "${@:2}"; do
-        while [ "$(grep -c . "$file")" -lt "${targets[$file]}" ]; do sleep 0.2; done
+        while [ "$(grep -c . "$file")" -lt "${targets[$file]}" ]; do
+            fails grep -m 30 . "$LAB/logs.d/violations"
+            sleep 0.2
+        done
     done
 }
 
@@ -175,14 +115,62 @@ intact() {
 
 # An idle Consul that got no renewals would have failed the TTL check by then.
 intact_after_a_ttl() {
-    wait_for_rounds 32 "$shared"/rounds/*steady_service
+    wait_for_rounds 32 "$shared"/rounds/*steady_service_resolves
     intact
 }
 
 consul_is_stopped() {
-    for host in $servers $clients; do fails ssh "$host" consul members -http-addr=127.0.0.1:18500; done
+    local host
+    for host in $(consul_hosts); do
+        [ "$(ssh "$host" sudo systemctl show -P MainPID -P UnitFileState consul)" = $'0\ndisabled' ]
+        [ "$(ssh "$host" sudo systemctl show -P User -P DropInPaths tribune | grep .)" = tribune ]
+    done
+    fails grep clean-up <<<"$(ssh server1 sudo tribune status)"
 }
 
-all_have_the_key() {
-    tribune keyring -list | grep -F '[5/5]'
+# The remaining functions are the steps that the tests add to those of the guide.
+
+applications_stop() {
+    touch "$shared/stop"
+    local host service
+    for host in $(client_hosts); do
+        eventually fails ssh "$host" ss -Hltn sport = :9000 '| grep .'
+        for service in $(curl -fsS -H "X-Consul-Token: $(management_token)" "$host:8500/v1/agent/services" |
+            jq -r 'keys[]' | grep -E 'steady|rolling'); do
+            ssh "$host" tribune services deregister -token="$(management_token)" -id="$service"
+        done
+    done
+}
+
+# The hosts start again without nftables, Consul, its user and its files.
+consul_is_uninstalled() {
+    local host
+    for host in $(consul_hosts); do
+        [ -z "$(ssh "$host" sudo nft list ruleset)" ]
+        [ -z "$(ssh "$host" sudo find /etc -name '*tribune-takeover*' -o -name 'tribune-redirect*')" ]
+        ssh "$host" 'sudo rm -r /usr/sbin/nft /usr/bin/consul /var/lib/consul /etc/consul.d && sudo userdel consul'
+        ssh "$host" sudo systemctl restart tribune
+        ssh "$host" sudo tribune status -wait=1m >/dev/null
+    done
+    eventually data_is_intact
+    ssh server1 sudo systemctl start tribune-backup
+    if has acls; then fails ssh server1 sudo grep -rlF "$(management_token)" /var/lib/tribune-backups /etc/tribune.d; fi
+    if has acls && has federated; then fails ssh server4 sudo grep -rlF "$(management_token)" /etc/tribune.d /var/lib/tribune; fi
+}
+
+# As the guide describes it.
+acls_are_closed() {
+    local host
+    status_has 01-open-acls.hcl
+    for host in $(consul_hosts); do
+        ssh "$host" 'sudo rm /etc/tribune.d/01-open-acls.hcl && sudo systemctl restart tribune'
+        eventually ssh "$host" sudo tribune members >/dev/null
+    done
+    fails ssh web1 tribune kv get app/limit
+}
+
+# The pages on operation register their own service "web", and know no other.
+only_the_examples_of_the_manual_run() {
+    ssh web1 'sudo rm /etc/tribune.d/02-consul-web.hcl && sudo systemctl reload tribune'
+    ssh web1 tribune services deregister -token="$(ssh server1 sudo cat /etc/tribune.d/management.token)" -id=worker
 }
