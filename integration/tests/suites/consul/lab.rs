@@ -173,6 +173,12 @@ impl Site {
         self.consul_api(0).wait_for("/v1/health/state/passing", has_length(self.shared.len()));
     }
 
+    /// Selects the build that Tribune's agents start with.
+    pub(crate) fn with_program(mut self, program: Program) -> Self {
+        self.settings.program = program;
+        self
+    }
+
     /// Returns the number of the host with the client agent.
     pub(crate) fn client(&self) -> usize {
         self.settings.servers

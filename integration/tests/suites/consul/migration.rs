@@ -4,6 +4,7 @@ mod archives;
 mod auto_encrypt;
 mod data_dir;
 mod datacenters;
+mod earlier_release;
 mod enrolled;
 mod enrolled_federation;
 mod events;
