@@ -44,6 +44,13 @@ pub(crate) fn without_cluster_keys(mut file: ConfigNode) -> ConfigNode {
     file
 }
 
+/// Returns what this agent reads of one of Consul's files. Consul runs its watches, so each handler would run twice.
+pub(super) fn shared_keys(file: ConfigNode) -> ConfigNode {
+    let mut file = without_cluster_keys(file);
+    remove_keys(&mut file, "", &["watches"]);
+    file
+}
+
 /// Returns a source that sets [`CONSUL_AGENT_TOKEN_KEY`], if one of Consul's files has an agent token.
 pub(super) fn agent_token_source(file: &ConfigNode) -> Option<ConfigNode> {
     let token = file.find("acl.tokens.agent").pop().or_else(|| file.find("acl_agent_token").pop())?;
@@ -98,10 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn replication_token_lasts_only_for_the_migration() {
-        let file = parse(r#"acl { tokens { replication = "r" } }"#, "test", ConfigFormat::Hcl).unwrap();
-        assert_eq!(without_cluster_keys(file.clone()), file);
-        assert_eq!(lasting_keys(file).to_json(), json!({}));
+    fn replication_token_ends_with_the_migration_and_watches_begin() {
+        let text = r#"acl { tokens { replication = "r" } } watches = [{ type = "nodes" }]"#;
+        let file = parse(text, "test", ConfigFormat::Hcl).unwrap();
+        assert_eq!(shared_keys(file.clone()).to_json(), json!({"acl": {"tokens": {"replication": "r"}}}));
+        assert_eq!(lasting_keys(file).to_json(), json!({"watches": [{"type": "nodes"}]}));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation};
 use tribune_os::{DOCUMENT_BYTES_MAX, decode_text, read_text_file};
 
-use super::consul_files::{CONSUL_CONFIG_KEY, agent_token_source, without_cluster_keys};
+use super::consul_files::{CONSUL_CONFIG_KEY, agent_token_source, shared_keys};
 use super::file_name::{DirectoryFile, format_of};
 use super::{Config, ConfigEnvironment, ConfigType as _};
 use crate::data_dir::{ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, locate};
@@ -157,7 +157,7 @@ impl SourceReader {
             }
             self.warnings.append(&mut consul.warnings);
             self.parsed.extend(consul.parsed.iter().flatten().filter_map(agent_token_source).map(Ok));
-            self.parsed.extend(consul.parsed.into_iter().map(|file| file.map(without_cluster_keys)));
+            self.parsed.extend(consul.parsed.into_iter().map(|file| file.map(shared_keys)));
             self.parsed.push(source);
         }
     }

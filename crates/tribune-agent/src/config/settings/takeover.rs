@@ -109,7 +109,7 @@ pub(super) fn resolve_takeover(
         config.warn(DATACENTER, "has no effect on a client agent: set it on the servers");
     }
     let description = "Consul's configuration files and directories, which are read before the file that names them, \
-                       without the keys for Consul's cluster, ports and TLS";
+                       without the keys for Consul's cluster, ports, TLS and watches";
     let config_paths: Vec<String> = config.get(CONSUL_CONFIG_KEY, Vec::new(), description);
     let config_paths = config_paths.into_iter().map(PathBuf::from).collect();
     let description = "agent token of Consul, with which an enrolled host writes its node there; defaults to the one in \
