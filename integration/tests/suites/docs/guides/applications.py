@@ -221,7 +221,8 @@ holder = put("session/create", {"TTL": "15s", "Checks": ["serfHealth", "probed",
 rival = put("session/create")["ID"]
 assert put(f"kv/locks/api?acquire={holder}")
 if OTHER_DC:
-    remote_holder = put(f"session/create?dc={OTHER_DC}", {"TTL": "15s", "Node": OTHER_HOST})["ID"]
+    # Only its servers pass the creation of a session to another datacenter.
+    remote_holder = call(other_site(), "PUT", "session/create", {"TTL": "15s"})["ID"]
     assert put(f"kv/locks/remote?acquire={remote_holder}&dc={OTHER_DC}")
 acknowledged: dict[str, set[str]] = {DC: set(), OTHER_DC: set()}
 kept_open = {"http": this_host()}
