@@ -134,7 +134,7 @@ impl TakeoverParticipant {
             let response = unless_rerouted(&mut routes, read).await;
             head.uri = without_wait(&head.uri);
             let Some(response) = response else { continue };
-            let Some(remote) = remote.as_ref().filter(|_| registry == ActiveRegistry::Consul) else { return response };
+            let (Some(remote), ActiveRegistry::Consul) = (&remote, registry) else { return response };
 
             let may_hold = Instant::now() < *hold_end.get_or_insert(Instant::now() + HOLD_TIMEOUT);
             if !may_hold || !Box::pin(self.config.consul.should_hold_key_read(remote, None)).await {

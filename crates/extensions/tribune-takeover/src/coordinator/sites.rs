@@ -170,9 +170,8 @@ impl TakeoverCoordinator {
         let Some(datacenter) = datacenter.filter(|name| *name != config.datacenter) else {
             return self.operate(call, role, false).await;
         };
-        let is_reached = |wan: &&dyn TakeoverWan| !wan.is_restricted(&datacenter);
-        let Some(wan) = self.wan().filter(is_reached).filter(|_| is_enrolled(&self.replica.state(), &datacenter))
-        else {
+        let has_joined = is_enrolled(&self.replica.state(), &datacenter);
+        let Some(wan) = self.wan().filter(|wan| has_joined && !wan.is_restricted(&datacenter)) else {
             let text = format!("{datacenter} is restricted, or has not joined by invitation: use one of its agents");
             return LeaderReply::Refused(409, text);
         };

@@ -99,9 +99,10 @@ impl ConsulDatacenters {
         request: Request,
         send: impl Fn(Request) -> F,
     ) -> Result<Response, Box<Request>> {
-        // An entry of `takeover.datacenter` leads to the registry in charge.
-        let Some(own) = self.own_consul.as_ref().filter(|_| !self.listed.contains_key(datacenter)) else {
-            return Ok(send(request).await);
+        let own = match &self.own_consul {
+            Some(own) if !self.listed.contains_key(datacenter) => own,
+            // An entry of `takeover.datacenter` leads to the registry in charge.
+            _ => return Ok(send(request).await),
         };
         let (head, body) = request.into_parts();
         let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {

@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datacenter_that_does_not_respond_is_not_said_to_run_either_registry() {
+    fn the_registry_of_an_unreachable_datacenter_is_reported_as_unknown() {
         let site = |registry| Ok(TakeoverSite { route: TakeoverRoute::open(registry), ..TakeoverSite::default() });
         let states = SiteStates::from([
             ("dc1".to_owned(), site(ActiveRegistry::Consul)),
