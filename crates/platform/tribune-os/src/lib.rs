@@ -11,6 +11,7 @@ mod files;
 mod host;
 mod input;
 mod network;
+mod other_process;
 mod process;
 mod process_tree;
 mod service;
@@ -30,6 +31,7 @@ pub use network::{
     EstablishedConnection, Ipv6AddressState, default_interface, established_connections, ipv6_address_states,
     set_unacknowledged_timeout,
 };
+pub use other_process::StartedProcess;
 pub use process::{ProcessUsage, is_signal_ignored, lower_thread_priority, memory_limit, raise_open_file_limit};
 pub use process_tree::{end_with_parent, is_or_descends_from, peer_process};
 pub use service::{is_systemd_service, notify_systemd};

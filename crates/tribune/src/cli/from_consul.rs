@@ -42,13 +42,13 @@ pub(super) struct FromConsulArguments {
 }
 
 /// A host on which Consul runs.
-pub(super) struct ConsulHost {
+pub(super) struct HostWithConsul {
     pub(super) consul: InstalledConsul,
     service: ConsulService,
     files: ConvertedHost,
 }
 
-impl ConsulHost {
+impl HostWithConsul {
     /// Reads the running Consul agent. Changes nothing.
     pub(super) fn find() -> anyhow::Result<Self> {
         ensure!(Uid::effective().is_root(), "-from-consul changes this host's units and rules: run it with sudo");

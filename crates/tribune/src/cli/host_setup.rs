@@ -23,7 +23,7 @@ use tribune_core::DatacenterName;
 
 use super::backup::schedule::describe_backups;
 use super::connection::block_on;
-use super::from_consul::{ConsulHost, FromConsulArguments, describe_next_steps};
+use super::from_consul::{FromConsulArguments, HostWithConsul, describe_next_steps};
 use super::output::{CommandResult, OutputFormat};
 use super::program::run_program;
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
@@ -170,7 +170,7 @@ impl HostArguments {
     /// Like [`Self::finish`], on a host whose clients then go from Consul to Tribune.
     pub(super) fn finish_from_consul(
         &self,
-        host: &ConsulHost,
+        host: &HostWithConsul,
         setup: &HostSetup,
         outcome: &HostOutcome,
         claim: SetupClaim<'_>,

@@ -5,7 +5,7 @@ use tribune_agent::config::settings::naming::parse_datacenter;
 use tribune_agent::setup::HostOutcome;
 
 use super::backup::restore::BackupRestoreArguments;
-use super::from_consul::ConsulHost;
+use super::from_consul::HostWithConsul;
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
@@ -45,7 +45,7 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
 
 fn run_from_consul(arguments: &InitDatacenterArguments) -> CommandResult {
     ensure!(arguments.backup.restore.is_none(), "-restore cannot be combined with -from-consul");
-    let host = ConsulHost::find()?;
+    let host = HostWithConsul::find()?;
     let consul = &host.consul;
     consul.require_first_server()?;
     let (setup, outcome) =

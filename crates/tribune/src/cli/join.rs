@@ -16,7 +16,7 @@ use tribune_core::acl::InvitedRole;
 use tribune_os::SECRET_FILE_BYTES_MAX;
 
 use super::connection::{ConnectionArguments, block_on};
-use super::from_consul::ConsulHost;
+use super::from_consul::HostWithConsul;
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
@@ -71,7 +71,7 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
         _ => {}
     }
 
-    let consul = if arguments.host.consul.from_consul { Some(ConsulHost::find_invited(code)?) } else { None };
+    let consul = if arguments.host.consul.from_consul { Some(HostWithConsul::find_invited(code)?) } else { None };
     let mut setup = arguments.host.to_setup()?;
     let was_running = InstalledHost::find(&setup).ok().flatten().is_some_and(|host| host.is_running());
     let outcome;

@@ -26,6 +26,10 @@ const NEWEST_TESTED: (u64, u64) = (1, 21);
 /// The first version of Consul that has templated policies.
 const TEMPLATES_SINCE: (u64, u64) = (1, 17);
 
+/// The first versions of Consul that have localities, and named ports.
+const LOCALITIES_SINCE: (u64, u64) = (1, 17);
+const NAMED_PORTS_SINCE: (u64, u64) = (1, 22);
+
 /// Maximum number of findings that quote single agents. It applies to each risk, so that none hides another.
 const QUOTES_MAX: usize = 20;
 
@@ -135,6 +139,33 @@ pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
 fn release_of(agent: &Value) -> Option<(u64, u64)> {
     let mut numbers = agent["Config"]["Version"].as_str()?.split('.').map_while(|number| number.parse::<u64>().ok());
     numbers.next().zip(numbers.next())
+}
+
+/// Names the nodes and instances with fields that Consul, from `/v1/agent/self`, may be too old for.
+pub(super) fn of_newer_fields(agent: &Value, state: &State) -> impl Iterator<Item = TakeoverFinding> + use<> {
+    let mut located = Vec::new();
+    let mut with_named_ports = Vec::new();
+    for record in state.records() {
+        match record {
+            SnapshotRecord::Node(node) if node.value.locality.is_some() => located.push(node.value.name.to_string()),
+            SnapshotRecord::Instance(instance) => {
+                let instance = instance.value;
+                located.extend(instance.locality.as_ref().map(|_| instance.id.to_string()));
+                with_named_ports.extend(instance.named_ports.first().map(|_| instance.id.to_string()));
+            }
+            _ => {}
+        }
+    }
+    let mut findings = Vec::new();
+    for (since, description, names) in [
+        (LOCALITIES_SINCE, "Consul is too old for the locality of", located),
+        (NAMED_PORTS_SINCE, "Consul is too old for the named ports of", with_named_ports),
+    ] {
+        if release_of(agent) < Some(since) {
+            findings.extend(about(Note, description, &names, "The next run restores that."));
+        }
+    }
+    findings.into_iter()
 }
 
 /// Names the objects that would lose permissions because Consul, from `/v1/agent/self`, may lack templated policies.

@@ -58,6 +58,7 @@ impl TakeoverAttempt<'_> {
         let response = self.config.consul.get("/v1/agent/self", &self.request.token).await?;
         let agent: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         self.note(findings::of_templated_policies(&agent, &self.coordinator.replica.state()));
+        self.note(findings::of_newer_fields(&agent, &self.coordinator.replica.state()));
         self.note_uncovered_hosts().await?;
         self.require_no_obstacle()?;
 

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::responses::is_alive;
 use crate::agent::MemberBody;
 use crate::takeover::{
     CLEAN_UP_TAG, CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG, UNCOVERED_HOSTS_TAG,
@@ -47,6 +48,7 @@ pub(super) fn failing_handbacks<'a>(members: impl Iterator<Item = &'a MemberBody
 }
 
 /// Names the `members` that still have the scaffolding of a finished migration.
-pub(super) fn awaiting_clean_up<'a>(members: impl Iterator<Item = &'a MemberBody>) -> Vec<String> {
-    members.filter(|member| member.tags.contains_key(CLEAN_UP_TAG)).map(|member| member.name.clone()).collect()
+pub(super) fn awaiting_clean_up(members: &[MemberBody]) -> Vec<String> {
+    let awaiting = members.iter().filter(|member| is_alive(member) && member.tags.contains_key(CLEAN_UP_TAG));
+    awaiting.map(|member| member.name.clone()).collect()
 }

@@ -140,7 +140,7 @@ impl From<StatusResponses> for ClusterStatus {
             down_services: responses.services.into_iter().filter(is_down).map(|service| service.name).collect(),
             kept_nodes: kept.into_iter().flatten().map(|check| check.node).collect(),
             stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
-            awaiting_clean_up: awaiting_clean_up(members.iter().filter(|member| is_alive(member))),
+            awaiting_clean_up: awaiting_clean_up(&members),
             failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
             unmonitored_nodes: responses.unmonitored.into_iter().collect(),
             exhausted_nodes: members.iter().filter(|member| is_exhausted(member)).map(|it| it.name.clone()).collect(),

@@ -1,8 +1,6 @@
 //! The Consul agent that systemd runs on this host: its command line, its user and its API.
 
 use std::ffi::OsString;
-use std::fs;
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -15,6 +13,7 @@ use tribune_agent::setup::FileOwner;
 use tribune_agent::setup::from_consul::InstalledConsul;
 use tribune_client::{Client, Config, Error, SecretString, acl, agent, status};
 use tribune_core::acl::TokenSecret;
+use tribune_os::StartedProcess;
 
 use crate::cli::agent::AgentArguments;
 use crate::cli::connection::block_on;
@@ -42,18 +41,14 @@ impl ConsulService {
             "the unit consul.service is not running. Start it, and run this again. Consul in a container or without \
              systemd can only be migrated with downtime",
         )?;
-        let dir = PathBuf::from(format!("/proc/{pid}"));
-        let unreadable = || format!("cannot inspect Consul's process {pid}");
-        let command_line = fs::read(dir.join("cmdline")).with_context(unreadable)?;
-        let status = fs::read_to_string(dir.join("status")).with_context(unreadable)?;
-        let first_id = |field| read_ids(&status, field).first().copied().with_context(unreadable);
-        let owner = FileOwner { user: first_id("Uid:")?, group: first_id("Gid:")? };
+        let process = StartedProcess::inspect(pid.as_raw().cast_unsigned());
+        let process = process.with_context(|| format!("cannot inspect Consul's process {pid}"))?;
         Ok(Self {
             pid,
-            sources: parse_command_line(&command_line)?,
-            working_dir: fs::read_link(dir.join("cwd")).with_context(unreadable)?,
-            groups: [vec![owner.group], read_ids(&status, "Groups:")].concat(),
-            owner,
+            sources: parse_command_line(&process.words)?,
+            working_dir: process.working_dir,
+            owner: FileOwner { user: process.user, group: process.group },
+            groups: [vec![process.group], process.other_groups].concat(),
         })
     }
 
@@ -112,16 +107,9 @@ fn consul_client(settings: &Settings, token: Option<&TokenSecret>) -> anyhow::Re
     })?)
 }
 
-/// Returns the numbers in one line of `/proc/PID/status`.
-fn read_ids(status: &str, field: &str) -> Vec<u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default();
-    line.split_whitespace().filter_map(|id| id.parse().ok()).collect()
-}
-
-/// Parses `/proc/PID/cmdline`. `tribune agent` has the flags of `consul agent`.
-fn parse_command_line(bytes: &[u8]) -> anyhow::Result<ConfigSources> {
-    let words = bytes.strip_suffix(&[0]).unwrap_or(bytes).split(|byte| *byte == 0);
-    let words: Vec<_> = words.skip(1).map(|word| OsString::from_vec(word.to_vec())).collect();
+/// Parses Consul's command line. `tribune agent` has the flags of `consul agent`.
+fn parse_command_line(command_line: &[OsString]) -> anyhow::Result<ConfigSources> {
+    let words: Vec<_> = command_line.iter().skip(1).cloned().collect();
     ensure!(
         words.first().is_some_and(|word| word == "agent"),
         "the main process of consul.service is not `consul agent`. If it is a script, start Consul there with exec"
@@ -146,7 +134,7 @@ mod tests {
 
     #[test]
     fn flags_are_read_as_consul_reads_them() {
-        let parse = |line: &str| parse_command_line(format!("{line} ").replace(' ', "\0").as_bytes());
+        let parse = |line: &str| parse_command_line(&Vec::from_iter(line.split(' ').map(OsString::from)));
         let sources = parse("/usr/bin/consul agent -server -config-dir /etc/consul.d --node=a").unwrap();
         assert_eq!(sources.files, [ConfigSource::Path("/etc/consul.d".into())]);
         assert_eq!(sources.flags.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>(), ["node_name", "server"]);

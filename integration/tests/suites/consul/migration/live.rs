@@ -50,7 +50,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         let new = json!({"Name": "new", "Locality": locality, "Check": {"TTL": "10m", "Status": "passing"}});
         root.put(&format!("/v1/agent/service/register?token={}", token.as_str().unwrap()), &new);
         root.put("/v1/agent/service/deregister/retired", &Value::Null);
-        root.cli(&["takeover", "undo"]).unwrap();
+        assert!(root.cli(&["takeover", "undo"]).unwrap().contains("too old for the locality of: new."));
         assert!(has_length(1)(&consul.get(&format!("/v1/session/info/{}", session["ID"].as_str().unwrap()))));
         assert!(has_length(1)(&consul.get("/v1/health/service/new?passing")));
         let services = consul.get("/v1/agent/services");
