@@ -43,7 +43,7 @@ pub(crate) const RESTORED_TAG: &str = "restored";
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 
 /// The tag of an agent that stands in front of a Consul agent.
-pub(crate) const TAKEOVER_TAG: &str = "takeover";
+pub const TAKEOVER_TAG: &str = "takeover";
 
 /// The tag of an agent whose configuration has `alerts.webhook`.
 pub(crate) const WEBHOOK_TAG: &str = "webhook";

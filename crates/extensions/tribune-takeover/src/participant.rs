@@ -36,6 +36,7 @@ use crate::messages::{AgentInstruction, AgentReport, AgentWarning, LeaderCall, L
 use crate::old_events::OldEvents;
 use crate::registrations::NodeRegistrations;
 
+pub(crate) use bypass::BYPASSED_INTERVAL;
 pub use bypass::OWN_SOURCES;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.

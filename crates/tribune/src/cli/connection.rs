@@ -162,6 +162,15 @@ impl ConnectionArguments {
         Self { operator_socket, ..self.without_login() }
     }
 
+    /// Uses the operator socket even with a token, unless an address was given or this process may not open it. For
+    /// commands that need a token besides root's rights, on a host whose API may have any port.
+    pub(super) fn preferring_operator_socket(&self) -> Self {
+        if self.given_address().is_some() || !has_operator_socket() {
+            return self.clone();
+        }
+        Self { http_addr: Some(format!("unix://{DEFAULT_OPERATOR_SOCKET}")), ..self.without_login() }
+    }
+
     /// Returns these settings without the remembered login.
     pub(super) fn without_login(&self) -> Self {
         Self { ignores_login: true, ..self.clone() }

@@ -96,7 +96,9 @@ fn create(arguments: &InviteArguments) -> CommandResult {
     let mut result = serde_json::to_value(&created)?;
     result["Changed"] = true.into();
     arguments.format.write(&result, |_| format!("{}\n", created.code))?;
-    eprint!("{}", next_steps(&created));
+    // Only an agent in front of Consul has this route, and the invitation is valid whatever the answer.
+    let is_migrating = connection.query("", tribune_client::takeover::route()).is_ok_and(|route| !route.finished);
+    eprint!("{}", next_steps(&created, if is_migrating { " -from-consul" } else { "" }));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -155,8 +157,8 @@ impl InviteArguments {
     }
 }
 
-/// Says where to redeem a new invitation, and how.
-fn next_steps(created: &InvitationBody) -> String {
+/// Says where to redeem a new invitation, and how. `flags` are added to the command.
+fn next_steps(created: &InvitationBody, flags: &str) -> String {
     let InvitationBody { id, role, datacenter, max_uses, expiration_time, .. } = created;
     let host = match (datacenter.is_empty(), *max_uses) {
         (false, _) => format!("the first server of {datacenter}"),
@@ -167,7 +169,7 @@ fn next_steps(created: &InvitationBody) -> String {
     format!(
         "The invitation is a secret, is shown only once, and expires at {expiration_time}.\n\
          Save it to a file on {host}, and run there as root:\n  \
-         tribune join{wan} -invite-file=FILE\n\
+         tribune join{wan}{flags} -invite-file=FILE\n\
          To revoke it: tribune invite revoke {id}\n"
     )
 }
@@ -219,7 +221,7 @@ mod tests {
             (example("datacenter", "dc2", 1), "the first server of dc2", "join -wan"),
         ] {
             let expected = format!("on {host}, and run there as root:\n  tribune {command} -invite-file=FILE\n");
-            assert!(next_steps(&created).contains(&expected), "{}", next_steps(&created));
+            assert!(next_steps(&created, "").contains(&expected), "{}", next_steps(&created, ""));
         }
     }
 

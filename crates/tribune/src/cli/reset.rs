@@ -81,7 +81,11 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         migrating.require_safe_removal(&host)?;
     }
     if host.is_running() {
-        leave(arguments, &host)?;
+        let left = leave(arguments, &host);
+        if left.is_err() && migrating.as_ref().is_some_and(|it| it.is_consul_in_charge(&host).unwrap_or(false)) {
+            eprintln!("Consul is in charge, and keeps its data. What follows concerns only Tribune's idle cluster.");
+        }
+        left?;
     }
     ensure!(
         arguments.force || !host.may_be_needed(),

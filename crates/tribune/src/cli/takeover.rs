@@ -101,7 +101,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     if arguments.force {
         bail!("Error: takeover has no -force. Run the command without it, and add the -accept=NAME of each warning.");
     }
-    let client = arguments.connection.build_client()?;
+    let client = arguments.connection.preferring_operator_socket().build_client()?;
     with_interrupts(async |is_interrupted| {
         let runner = JobRunner::new(&client, &arguments.accept, is_interrupted);
         match EnrolledSites::find(&client, arguments.datacenter.as_deref()).await? {

@@ -53,12 +53,12 @@ fn three_servers_are_migrated_and_operated() {
 
 #[test]
 #[ignore = "needs root and Consul; run .ci/consul"]
-fn plain_federation_is_migrated_closed_and_survives_losses() {
+fn plain_federation_is_migrated_closed_and_loses_its_primary() {
     let site =
         ConsulSite::start("plain-federation", &format!("{ONE_SERVER} {MORE_SERVERS} {SECONDARY}"), "three federated");
     site.migrate();
     site.lab.follow(LIVE, &[hidden("acls_are_closed")]);
-    site.operate(&["server-loss", "primary-loss"]);
+    site.operate(&["primary-loss"]);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn secure_federation_is_migrated_upgraded_and_rebuilt() {
     let hosts = format!("{ONE_SERVER} {MORE_SERVERS} {SECONDARY}");
     let site = ConsulSite::start("secure-federation", &hosts, "acls tls three federated");
     site.migrate();
-    site.operate(&["upgrades", "acls", "tls", "backup", "recovery"]);
+    site.operate(&["upgrades", "server-loss", "acls", "tls", "backup", "recovery"]);
 }
 
 #[test]
@@ -82,12 +82,15 @@ fn a_host_is_refused_reset_added_and_cleaned_up() {
                 "a_host_without_tribune_prevents_the_switch",
                 "reset_gives_consul_its_clients_back",
                 "web2_joins_twice",
+                "check_is_ready_at_once",
                 "the_rules_return_after_a_reboot",
                 "the_rules_survive_the_firewall",
             ],
-            script if script.contains("takeover finish") => {
-                &["a_host_cannot_go_back_alone", "a_connection_to_consul_is_noticed_and_closed"]
-            }
+            script if script.contains("takeover finish") => &[
+                "a_host_cannot_go_back_alone",
+                "tribune_follows_the_unit_of_consul",
+                "a_connection_to_consul_is_noticed_and_closed",
+            ],
             script if script.contains("takeover clean-up") => {
                 &["hosts_are_reminded", "clean_up_waits_for_the_firewall"]
             }

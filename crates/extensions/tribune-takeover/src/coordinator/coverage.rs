@@ -2,8 +2,10 @@
 //! requests to that host's usual ports reach it. Jobs refuse to go on without it, and `tribune status` reports it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::Deserialize;
+use tokio::time::{Instant, sleep};
 use tribune_api::takeover::FindingSeverity::{Note, Warning};
 use tribune_api::takeover::TakeoverRisk;
 use tribune_core::FoldedName;
@@ -13,9 +15,14 @@ use super::CoordinatorConfig;
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
 use super::refresh::in_time;
+use crate::participant::BYPASSED_INTERVAL;
 
 /// The status of a live member in Consul's API.
 const ALIVE: u8 = 1;
+
+/// How long an agent may take to look for a bypass again, and gossip to spread the result.
+const REDIRECT_WAIT: Duration = BYPASSED_INTERVAL.saturating_add(Duration::from_secs(3));
+const REDIRECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a job says about the hosts with each risk, and what to do.
 const DESCRIPTIONS: [(TakeoverRisk, &str, &str); 3] = [
@@ -62,6 +69,15 @@ impl CoordinatorConfig {
 }
 
 impl TakeoverAttempt<'_> {
+    /// Gives hosts that have just redirected their clients the time to announce that.
+    pub(super) async fn wait_for_redirects(&self) {
+        let deadline = Instant::now() + REDIRECT_WAIT;
+        let is_bypassed = || (self.config.members)().iter().any(|member| member.is_alive && member.is_bypassed);
+        while is_bypassed() && Instant::now() < deadline {
+            sleep(REDIRECT_POLL_INTERVAL).await;
+        }
+    }
+
     /// Warns about the hosts that violate the condition.
     pub(super) async fn note_uncovered_hosts(&self) -> Result<(), String> {
         let uncovered = match self.config.uncovered_hosts(&self.request.token).await {

@@ -73,7 +73,12 @@ pub(super) fn of_members(members: &[TakeoverMember]) -> impl Iterator<Item = Tak
             &names(|it| !it.is_alive),
             failed,
         ),
-        about(Error, "Tribune agents without takeover.http", &names(|it| !it.is_proxy), "Add it, or stop them."),
+        about(
+            Error,
+            "Tribune agents without takeover.http",
+            &names(|it| !it.is_proxy),
+            "Reset them, and join with -from-consul, or stop them.",
+        ),
     ]
     .into_iter()
     .flatten()

@@ -93,6 +93,7 @@ impl TakeoverAttempt<'_> {
     /// Takes a snapshot, and notes what stands against importing it.
     async fn examine_consul(&self) -> Result<ConsulCopy, String> {
         self.begin_step("Reading a snapshot of Consul");
+        self.wait_for_redirects().await;
         let started = Instant::now();
         let copy = self.copy_consul().await?;
         if self.request.action == TakeoverAction::Check {

@@ -20,6 +20,9 @@ use super::TakeoverParticipant;
 /// Interval between looks at Consul's connections.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// That interval while clients bypass this agent, as they do until its setup has loaded the rules.
+pub(crate) const BYPASSED_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Timeout for each step of a look.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -43,7 +46,7 @@ impl TakeoverParticipant {
                 is_announced = bypass.is_some();
                 self.config.host.announce(BYPASSED_TAG, is_announced).await;
             }
-            sleep(INTERVAL).await;
+            sleep(if is_announced { BYPASSED_INTERVAL } else { INTERVAL }).await;
         }
         if is_announced {
             self.config.host.announce(BYPASSED_TAG, false).await;

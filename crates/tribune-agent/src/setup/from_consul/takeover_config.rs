@@ -83,7 +83,9 @@ impl InstalledConsul {
                         addresses {\n  https = \"\"\n}\n"
             .to_owned();
         let network = &settings.network;
-        if network.http.iter().chain(&network.https).all(|address| address.ip().is_loopback()) {
+        // The metrics port listens on every address, and asks for no certificate.
+        let https = if settings.tls.verify_incoming_https { &[][..] } else { &network.https };
+        if !network.http.iter().chain(https).any(|address| address.ip().is_unspecified()) {
             text += "ports {\n  metrics = -1\n}\n";
         }
         text

@@ -187,6 +187,17 @@ fn consul_without_acls_stays_open_but_only_to_the_same_hosts() {
 }
 
 #[test]
+fn open_metrics_are_served_only_if_the_api_was_open_to_all() {
+    let https = "client_addr = \"0.0.0.0\" ports { http = -1, https = 8501 } \
+        ca_file = \"ca\" cert_file = \"cert\" key_file = \"key\"";
+    for (config, is_served) in [(https, true), (&format!("{https} verify_incoming_https = true"), false)] {
+        let machine = ConsulMachine::with(&format!("server = true {config}"));
+        machine.init();
+        assert_eq!(machine.settings().network.metrics.is_some(), is_served, "{config}");
+    }
+}
+
+#[test]
 fn removal_leaves_the_files_of_others() {
     let machine = ConsulMachine::with(SECURE);
     machine.write("tribune.d/own.hcl", "");

@@ -136,6 +136,8 @@ async fn check_servers(client: &Client) -> anyhow::Result<()> {
 fn stop_consul() -> anyhow::Result<()> {
     if run_program("systemctl", &["cat", CONSUL_UNIT], "").is_ok() {
         run_program("systemctl", &["disable", "--now", CONSUL_UNIT], "").context("failed to stop Consul")?;
+        // A server of Consul exits with 1 when it is stopped. This fails if systemd has already forgotten the unit.
+        let _ = run_program("systemctl", &["reset-failed", CONSUL_UNIT], "");
     }
     Ok(())
 }

@@ -22,12 +22,16 @@ impl MigratingHost {
         (config_dir == Path::new(CONFIG_DIR) && is_migrating).then_some(Self(files))
     }
 
+    /// Returns whether the host's agent has last passed its requests to Consul.
+    pub(in crate::cli) fn is_consul_in_charge(&self, host: &InstalledHost) -> anyhow::Result<bool> {
+        let route = ConvertedHost::saved_route(&host.data_dir)?;
+        Ok(route.registry == ActiveRegistry::Consul && !route.paused)
+    }
+
     /// Fails if clients would then reach a Consul with outdated data, or a firewall would still send them to Tribune.
     pub(in crate::cli) fn require_safe_removal(&self, host: &InstalledHost) -> anyhow::Result<()> {
-        let route = ConvertedHost::saved_route(&host.data_dir)?;
-        let has_consul_the_data = route.registry == ActiveRegistry::Consul && !route.paused;
         ensure!(
-            has_consul_the_data || main_process()?.is_none(),
+            self.is_consul_in_charge(host)? || main_process()?.is_none(),
             "Consul is not in charge, so this host's clients would read outdated data from it and lose their writes. \
              Nothing was changed. Run `tribune takeover undo` first, or stop Consul here: sudo systemctl disable --now \
              consul"

@@ -47,14 +47,17 @@ pub(super) fn run_as_consul(service: &ConsulService, consul: &InstalledConsul) -
     reload_units()
 }
 
-/// Keeps both agents from starting without the rules, and restores those after a firewall has flushed them.
+/// Keeps both agents from starting without the rules, and restores those after a firewall has flushed them. Also lets
+/// Tribune follow each reload of Consul.
 pub(super) fn keep_rules_loaded() -> anyhow::Result<()> {
     // systemd finds a program without a path in its own fixed list of directories.
     let load = format!("nft -f {RULES_FILE}");
-    for unit in [CONSUL_UNIT, "tribune"] {
-        let text = format!("[Unit]\nAfter=nftables.service\n\n[Service]\nExecStartPre=+{load}\n");
-        write_drop_in(unit, RULES_LOADING_FILE, &text)?;
-    }
+    let before_start = format!("[Unit]\nAfter=nftables.service\n\n[Service]\nExecStartPre=+{load}\n");
+    // Whoever edits Consul's files then reloads or restarts Consul's unit, and Tribune may be in charge.
+    let after_start = "ExecStartPost=-+systemctl --no-block try-reload-or-restart tribune\n";
+    write_drop_in(CONSUL_UNIT, RULES_LOADING_FILE, &format!("{before_start}{after_start}"))?;
+    let on_reload = format!("\n[Unit]\nReloadPropagatedFrom={CONSUL_UNIT}.service\n");
+    write_drop_in("tribune", RULES_LOADING_FILE, &format!("{before_start}{on_reload}"))?;
     let text = format!("[Service]\nExecStartPost={load}\nExecReload={load}\nExecStopPost={load}\n");
     write_drop_in("nftables", RULES_LOADING_FILE, &text)?;
     reload_units()

@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
 use tribune_agent::config::settings::Settings;
+use tribune_agent::membership::TAKEOVER_TAG;
 use tribune_api::diagnosis::is_alive;
+use tribune_api::takeover::CLEAN_UP_TAG;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
 use tribune_client::{AgentAddress, Client, Config, agent, catalog, federation, health, operator, takeover};
@@ -43,6 +45,13 @@ pub(in crate::cli) fn impatient_config(address: &str) -> anyhow::Result<Config> 
 
 pub(in crate::cli) async fn wait_for_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let Err(failure) = repeat_check(|| check_membership(client, settings)).await else { return Ok(()) };
+    if settings.takeover.agent.is_none() && has_migrating_members(client).await {
+        bail!(
+            "{0} is migrating from Consul, and does not serve this host: {failure:#}. Until `tribune takeover finish`, \
+             each host needs a Consul agent: run `sudo tribune reset`, start Consul, and join with -from-consul",
+            settings.datacenter
+        );
+    }
     bail!(
         "the agent is running, but is not a working member of {}: {failure:#}. Check `journalctl -u tribune`, the \
          address {} (-advertise), and that ports {} (TCP and UDP) and {} (TCP) are open, and run this again. If this \
@@ -60,6 +69,11 @@ pub(super) async fn wait_for_link(client: &Client, inviter: &DatacenterName) -> 
         "the agent is running, but has no link to {inviter}: {failure:#}. `sudo tribune status` shows why. If this \
          datacenter was removed, it needs a new invitation"
     )
+}
+
+async fn has_migrating_members(client: &Client) -> bool {
+    let members = client.query(&agent::members()).await.map(|response| response.value).unwrap_or_default();
+    members.iter().any(|member| member.tags.contains_key(TAKEOVER_TAG) && !member.tags.contains_key(CLEAN_UP_TAG))
 }
 
 /// Repeats a check until it passes or the time is up, and returns its last result.

@@ -89,6 +89,24 @@ with socket.create_server(("127.0.0.53", 5300)):
 END
 }
 
+# The agent has seen its clients reach Consul until a moment ago.
+check_is_ready_at_once() {
+    ssh web2 sudo tribune reset
+    join_web2 -accept=https-issuer
+    ssh web2 sudo env CONSUL_HTTP_TOKEN="$(management_token)" tribune takeover check | grep Ready
+}
+
+tribune_follows_the_unit_of_consul() {
+    for action in reload restart; do
+        echo "node_meta { changed_by = \"$action\" }" | ssh web2 sudo tee /etc/consul.d/meta.hcl
+        ssh web2 sudo systemctl "$action" consul
+        eventually web2_has_meta "$action"
+    done
+    eventually ssh web2 'curl -fs 127.0.0.1:18500/v1/status/leader | grep :8300'
+}
+
+web2_has_meta() { [ "$(agent_on_web2 | jq -r .Meta.changed_by)" = "$1" ]; }
+
 # Consul starts first, and must not get its old clients back.
 the_rules_return_after_a_reboot() {
     for unit in tribune consul; do crash web2 "$unit"; done
