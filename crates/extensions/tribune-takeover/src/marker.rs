@@ -100,6 +100,11 @@ impl ConsulApi {
         self.execute_marker(&format!("consistent&dc={}", PercentEncoded(datacenter))).await
     }
 
+    /// Returns whether Tribune is in charge of this datacenter, or may be at any moment.
+    pub async fn has_begun_to_switch(&self) -> Result<bool, String> {
+        Ok(self.read_phase(None).await? != SwitchPhase::Absent)
+    }
+
     /// Returns the current phase of another datacenter, or of this one.
     pub(crate) async fn read_phase(&self, datacenter: Option<&str>) -> Result<SwitchPhase, String> {
         match datacenter {

@@ -125,6 +125,8 @@ pub struct ParticipantConfig {
     pub body_bytes_max: usize,
     /// Whether this agent has watches in its configuration.
     pub has_watches: bool,
+    /// Whether `init` or `join` has set this host up.
+    pub is_enrolled: bool,
     /// The last route that this agent saved, or `None` if it is new or has lost its disk.
     pub saved_route: Option<TakeoverRoute>,
     /// This node's registrations. Their sync must be suspended.
@@ -368,7 +370,8 @@ impl TakeoverParticipant {
     /// Copies the registrations after a missed switch. If this agent has lost its disk, Consul's files may be
     /// outdated, so one without a saved route takes only what the catalog still has.
     async fn catch_up(&self, state: &FollowerState) -> Result<(), String> {
-        if !state.is_new {
+        // An enrolled host cannot start without its disk. If it is new, its clients have used Consul's agent until now.
+        if !state.is_new || self.config.is_enrolled {
             return self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await.map(drop);
         }
 

@@ -5,7 +5,7 @@
 //!                  ╰──── a failure removes everything ────╯  ╰── the command can be repeated, or reset ──╯
 //! ```
 //!
-//! Clients are redirected last, so no failure before that affects them.
+//! While Consul is in charge, clients are redirected last, so no failure before that affects them.
 
 pub(super) mod clean_up;
 mod consul_service;
@@ -111,7 +111,15 @@ impl HostWithConsul {
         for warning in warnings {
             eprintln!("warning: {warning}");
         }
-        units::run_as_consul(&self.service, &self.consul)
+        units::run_as_consul(&self.service, &self.consul)?;
+
+        // The agent copies Consul's registrations once, as it starts. What reached Consul later would be lost.
+        let has_switched = block_on(InstalledConsul::has_begun_to_switch(settings));
+        if has_switched.context("cannot ask Consul which registry is in charge; run this again")? {
+            eprintln!("Tribune is in charge, so this host's requests fail until its agent has started.");
+            redirect::redirect_clients(&self.consul.rules)?;
+        }
+        Ok(())
     }
 
     /// Sends Consul's clients to the running agent, once that knows which registry is in charge. Returns what to tell

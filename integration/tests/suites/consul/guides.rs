@@ -88,6 +88,7 @@ fn a_host_is_refused_reset_added_and_cleaned_up() {
             ],
             script if script.contains("takeover finish") => &[
                 "a_host_cannot_go_back_alone",
+                "a_host_that_joins_after_the_switch_keeps_its_services",
                 "tribune_follows_the_unit_of_consul",
                 "a_connection_to_consul_is_noticed_and_closed",
             ],

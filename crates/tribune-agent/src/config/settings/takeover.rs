@@ -63,6 +63,14 @@ pub struct ConsulApiSettings {
     pub server_name: String,
 }
 
+impl TakeoverSettings {
+    /// Returns how to reach the API of the Consul agent on this host, and its URL.
+    pub fn own_consul(&self) -> Option<(&ConsulApiSettings, &Uri)> {
+        let api = &self.agent.as_ref()?.api;
+        Some((api, api.urls.first()?))
+    }
+}
+
 impl ConsulApiSettings {
     /// Reads the certificates for a connection to `url`.
     pub fn read_tls(&self, url: &Uri) -> anyhow::Result<ClientTls> {

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::{DefaultPolicy, InvitedRole, TokenSecret};
+use tribune_takeover::{ConsulApi, ConsulEndpoint};
 
 use super::RECOVERY_TOKEN_FILE;
 use super::redirect_rules::{CONSUL_API_PORT, CONSUL_DNS_PORT, OWN_SOURCES, RedirectRules};
@@ -139,6 +140,14 @@ impl InstalledConsul {
     pub fn kept_certificate(&self) -> Option<PathBuf> {
         self.rules.https.as_ref()?;
         Some(self.working_dir.join(self.settings.tls.https_files.as_ref()?.cert_file.as_ref()?))
+    }
+
+    /// Asks the Consul agent in the `takeover` block of Tribune's `settings` whether Tribune may be in charge.
+    pub async fn has_begun_to_switch(settings: &Settings) -> anyhow::Result<bool> {
+        let (api, url) = settings.takeover.own_consul().context("takeover.http is not set")?;
+        let endpoint = ConsulEndpoint { url: url.clone(), tls: api.read_tls(url)? };
+        let consul = ConsulApi::new(&endpoint).map_err(|reason| anyhow!(reason))?;
+        consul.has_begun_to_switch().await.map_err(|reason| anyhow!(reason))
     }
 
     /// Fails if requests without a token get one that is in no file, so that neither a reload nor Tribune would keep it.

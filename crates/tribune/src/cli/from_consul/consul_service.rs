@@ -98,8 +98,7 @@ pub(super) fn main_process() -> anyhow::Result<Option<Pid>> {
 }
 
 fn consul_client(settings: &Settings, token: Option<&TokenSecret>) -> anyhow::Result<Client> {
-    let api = &settings.takeover.agent.as_ref().context("takeover.http is not set")?.api;
-    let url = api.urls.first().context("takeover.http is not set")?;
+    let (api, url) = settings.takeover.own_consul().context("takeover.http is not set")?;
     Ok(Client::new(Config {
         token: token.map(|secret| SecretString::new(secret.expose_secret().to_owned())),
         tls: api.read_tls(url)?,

@@ -96,6 +96,14 @@ check_is_ready_at_once() {
     ssh web2 sudo env CONSUL_HTTP_TOKEN="$(management_token)" tribune takeover check | grep Ready
 }
 
+a_host_that_joins_after_the_switch_keeps_its_services() {
+    ssh web2 'sudo systemctl stop consul && sudo tribune reset && sudo systemctl start consul'
+    eventually ssh web2 consul services register -token="$(management_token)" -name=early
+    join_web2 -accept=https-issuer
+    eventually ssh web1 'dig +short @127.0.0.1 -p 8600 early.service.consul | grep -x 10.0.1.22'
+    ssh web2 consul services deregister -token="$(management_token)" -id=early
+}
+
 tribune_follows_the_unit_of_consul() {
     for action in reload restart; do
         echo "node_meta { changed_by = \"$action\" }" | ssh web2 sudo tee /etc/consul.d/meta.hcl
