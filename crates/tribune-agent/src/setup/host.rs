@@ -283,9 +283,9 @@ impl HostSetup {
         ensure!(
             current.acl.enabled && (current.primary_datacenter != *name || self.follows_other_primary),
             "{name} is its own primary datacenter. If {0} was promoted in its place, first run `sudo tribune \
-             federation primary -force {0}` on a server of {name}, and keep this one running. If {name} is new, undo \
-             `tribune init` with `{reset} -force`, and repeat this join: a datacenter that joins needs no init. \
-             Otherwise enable ACLs, set primary_datacenter = \"{0}\" on its servers, and restart them",
+             federation primary -force {0}` on a server of {name}, and keep this one running. If {name} has data, \
+             enable ACLs, set primary_datacenter = \"{0}\" on its servers, and restart them. If it is new and empty, \
+             undo `tribune init` with `{reset} -force`, and repeat this join: a datacenter that joins needs no init",
             code.datacenter
         );
 
