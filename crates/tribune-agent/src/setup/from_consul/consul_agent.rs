@@ -12,6 +12,7 @@ use super::redirect_rules::{CONSUL_API_PORT, CONSUL_DNS_PORT, OWN_SOURCES, Redir
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, AgentTokenSet, Settings};
 use crate::config::{ConfigSource, ConfigSources};
+use crate::data_dir::AGENT_TOKENS_FILE;
 use crate::data_dir::owned_files::{failed, write_prepared};
 use crate::setup::FileOwner;
 use crate::setup::host_config::MIGRATED_PORTS;
@@ -75,6 +76,7 @@ impl InstalledConsul {
         };
         consul.require_redirectable_ports()?;
         consul.require_open_api()?;
+        consul.require_no_ignored_tokens()?;
         consul.require_saved_tokens()?;
         Ok(consul)
     }
@@ -228,6 +230,17 @@ impl InstalledConsul {
                  and restart it"
             );
         }
+        Ok(())
+    }
+
+    /// Tribune adopts the tokens in Consul's data directory, even those that Consul no longer reads.
+    fn require_no_ignored_tokens(&self) -> anyhow::Result<()> {
+        let file = self.data_dir.join(AGENT_TOKENS_FILE);
+        ensure!(
+            self.persists_tokens || !file.exists(),
+            "Consul ignores {}, because acl.enable_token_persistence is off, but Tribune would use it: delete it",
+            file.display()
+        );
         Ok(())
     }
 

@@ -225,3 +225,10 @@ fn consul_that_cannot_be_migrated_live_is_refused_with_the_remedy() {
         assert!(error.contains(expected), "{config}: {error}");
     }
 }
+
+#[test]
+fn tokens_that_consul_ignores_do_not_come_back() {
+    let machine = ConsulMachine::with(SECURE);
+    machine.write("consul/acl-tokens.json", r#"{"default": "old"}"#);
+    assert!(machine.read_consul().unwrap_err().to_string().contains("acl-tokens.json"));
+}

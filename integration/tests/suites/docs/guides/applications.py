@@ -27,6 +27,7 @@ HAS_HTTPS = CONSUL_CA.exists() and DC == "dc1"
 TIMEOUT = 30
 
 Connection = http.client.HTTPConnection
+Json = Any
 
 
 class Unavailable(Exception):
@@ -57,7 +58,7 @@ def send(connection: Connection, method: str, path: str, body: object = None, to
     return response.status, response.read().decode()
 
 
-def call(connection: Connection, method: str, path: str, body: object = None) -> Any:
+def call(connection: Connection, method: str, path: str, body: object = None) -> Json:
     status, text = send(connection, method, path, body)
     if status >= 500 or "no server could verify" in text:
         raise Unavailable(f"{method} {path}: {status} {text}")
@@ -65,7 +66,7 @@ def call(connection: Connection, method: str, path: str, body: object = None) ->
     return json.loads(text or "null")
 
 
-def put(path: str, body: object = None) -> Any:
+def put(path: str, body: object = None) -> Json:
     return call(this_host(), "PUT", path, body)
 
 

@@ -1,6 +1,6 @@
 # What can happen to single hosts in a migration. suites/consul/guides.rs calls these functions between the steps of the
 # guide "migration", on a Consul with ACLs and TLS.
-# shellcheck shell=bash disable=SC2016,SC2029
+# shellcheck shell=bash disable=SC2016,SC2029,SC2087
 
 # shellcheck source=/dev/null
 . "$LAB/pages/migration.sh"
