@@ -105,7 +105,6 @@ impl TakeoverParts {
                 .collect(),
             body_bytes_max: settings.entry.txn_bytes_max.clamp(REQUEST_BYTES_MAX, CONFIGURED_BYTES_MAX),
             has_watches: !settings.watches.is_empty(),
-            is_enrolled: settings.tls.trust.is_enrolled(),
             saved_route: settings.data_dir.as_deref().map(read_saved_route).transpose()?.flatten(),
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),

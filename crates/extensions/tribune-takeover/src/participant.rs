@@ -113,7 +113,7 @@ pub struct ParticipantConfig {
     pub datacenter: DatacenterName,
     /// The datacenter to which Consul forwards changes to global ACL objects.
     pub primary: DatacenterName,
-    /// Whether this host was set up by `init` or `join`, so that its commands can span datacenters.
+    /// Whether this host was set up by `init` or `join`. Only then can its commands span datacenters.
     pub has_enrollment: bool,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
@@ -125,8 +125,6 @@ pub struct ParticipantConfig {
     pub body_bytes_max: usize,
     /// Whether this agent has watches in its configuration.
     pub has_watches: bool,
-    /// Whether `init` or `join` has set this host up.
-    pub is_enrolled: bool,
     /// The last route that this agent saved, or `None` if it is new or has lost its disk.
     pub saved_route: Option<TakeoverRoute>,
     /// This node's registrations. Their sync must be suspended.
@@ -371,7 +369,7 @@ impl TakeoverParticipant {
     /// outdated, so one without a saved route takes only what the catalog still has.
     async fn catch_up(&self, state: &FollowerState) -> Result<(), String> {
         // An enrolled host cannot start without its disk. If it is new, its clients have used Consul's agent until now.
-        if !state.is_new || self.config.is_enrolled {
+        if !state.is_new || self.config.has_enrollment {
             return self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await.map(drop);
         }
 
