@@ -33,9 +33,17 @@ const RECORD_ENUMS: [(&str, &str); 4] = [
 const STORING_CRATES: [&str; 5] = ["agent", "gossip", "history", "local", "raft"];
 
 /// The names that need no fixture.
-const EXEMPT_FILES: [&str; 5] = [
-    // No agent reads it.
+const EXEMPT_FILES: [&str; 12] = [
+    // No agent reads them.
     "callers.damaged",
+    "clean-up",
+    // They are ordinary configuration, which an operator may edit.
+    "00-tribune-takeover.hcl",
+    "01-from-consul.hcl",
+    "01-https-from-consul.hcl",
+    "01-open-acls.hcl",
+    "02-takeover.hcl",
+    "03-consul-flags.hcl",
     // A socket.
     "operator.sock",
     // An operator writes it.

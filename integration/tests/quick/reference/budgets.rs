@@ -30,7 +30,7 @@ const BUDGETS: &[(&[&str], usize)] = &[
     (&["docs/deploy/"], 12_000),
     (&["docs/operate/"], 13_400),
     (&["docs/integrations/"], 3_500),
-    (&["docs/migrate/"], 7_000),
+    (&["docs/migrate/"], 5_500),
     (&["docs/guarantees/"], 11_000),
     (&["docs/reference/"], 14_200),
     (&["README.md"], 800),
