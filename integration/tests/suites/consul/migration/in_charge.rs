@@ -129,7 +129,8 @@ fn a_new_agent_without_a_leader_uses_consul_only_while_that_is_in_charge() {
 #[ignore = "needs Consul; run .ci/consul"]
 fn an_agent_that_was_cut_off_from_a_forced_switch_stops_using_consul() {
     let (_site, mut tribune, root) = start_site();
-    // Another gossip key keeps the agent from finding Tribune's servers.
+    // The agent leaves, and another gossip key keeps it from finding Tribune's servers again.
+    restart_with(&mut tribune, CLIENT, &json!({"leave_on_terminate": true}));
     tribune.node(CLIENT).signal(nix::sys::signal::SIGTERM).unwrap();
     tribune.node_mut(CLIENT).wait_end().unwrap();
     let keyring = tribune.node(CLIENT).data_dir().join("serf/local.keyring");

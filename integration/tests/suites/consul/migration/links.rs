@@ -108,7 +108,7 @@ fn a_secondary_never_follows_an_idle_primary() {
     // A restricted datacenter gets no tokens by refusing its link.
     wait_for_link(first);
     first.cli(&["federation", "restrict", "dc2"]).unwrap();
-    switch(second, "undo -accept=acl-replication -accept=remote-writes");
+    switch(second, "undo -accept=acl-replication -accept=remote-writes -accept=skipped-records");
     let has_failed = |member: &Value| member["Status"] != 1;
     first.wait_for("/v1/agent/members?wan=1", |all| all.as_array().is_some_and(|all| all.iter().any(has_failed)));
     assert_route(first, "dc2 is reached through a link");

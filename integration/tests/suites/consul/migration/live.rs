@@ -72,7 +72,7 @@ fn a_switch_that_would_lose_something_needs_each_risk_accepted() {
     site.consul.node_mut(client).configure(&json!({"service": {"name": "only-in-consul", "token": APP}})).unwrap();
     site.consul_api(client).put("/v1/agent/reload", &Value::Null);
     site.consul_api(0).wait_for("/v1/catalog/service/only-in-consul", has_length(1));
-    let mut tribune = site.start_proxies(&json!({}));
+    let mut tribune = site.start_proxies(&json!({"leave_on_terminate": true}));
     let root = Api(tribune.http(0), ROOT);
     for command in ["check", "run"] {
         let text = root.cli(&["takeover", command]).unwrap_err();
@@ -172,7 +172,7 @@ fn check_names_a_certificate_that_peers_will_reject() {
 #[ignore = "needs Consul; run .ci/consul"]
 fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
     let site = Site::start(1);
-    let mut tribune = site.start_proxies(&json!({}));
+    let mut tribune = site.start_proxies(&json!({"leave_on_terminate": true}));
     let root = Api(tribune.http(0), ROOT);
     root.cli(&["takeover", "run"]).unwrap();
     tribune.node(1).signal(nix::sys::signal::SIGTERM).unwrap();
