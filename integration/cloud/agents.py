@@ -19,7 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-BINARY = str(Path(os.environ["TRIBUNE_TEST_BIN"]).resolve() / "tribune")
+BINARY = str(Path(os.environ["TRIBUNE_PROGRAM"]).resolve())
 DEADLINE_SECONDS = 45
 NETWORK = f"127.{random.randrange(100, 200)}.{random.randrange(256)}"
 
