@@ -55,6 +55,7 @@ pub struct Machine {
     pub address: Ipv4Addr,
     /// The command that enters its network namespace, if it has one.
     wrapper: Vec<String>,
+    program: Program,
     ports: Ports,
     https_port: u16,
     overrides: Value,
@@ -83,6 +84,7 @@ impl Machine {
             name: name.to_owned(),
             address,
             wrapper: Vec::new(),
+            program: Program::Tribune,
             ports,
             https_port,
             overrides,
@@ -108,6 +110,11 @@ impl Machine {
         machine.ports = Ports::choose(host).unwrap();
         machine.overrides = json!({"client_addr": "0.0.0.0", "retry_interval": "1s"});
         machine.configured(&long_election_timeout())
+    }
+
+    /// Replaces the binary, as a package does. A running agent keeps the previous one.
+    pub fn install(&mut self, program: &Program) {
+        self.program = program.clone();
     }
 
     /// Gives this host the same ports as another.
@@ -213,7 +220,7 @@ impl Machine {
     /// Runs a command through the operator socket, without a token. It must succeed.
     pub fn run_as_root(&self, arguments: &str) -> Result<String> {
         let address = format!("unix://{}", self.path(SOCKET_FILE).display());
-        succeeded(tribune(arguments).env("CONSUL_HTTP_ADDR", address).output()?)
+        succeeded(command_of(&self.program, arguments).env("CONSUL_HTTP_ADDR", address).output()?)
     }
 
     /// Runs `invite` with these flags and returns the invitation.
@@ -432,7 +439,7 @@ impl Machine {
     /// Returns a command that runs in this host's namespace, or resolves names with its [`HOSTS_FILE`] or
     /// [`RESOLVER_FILE`] if it has one.
     pub fn resolving_command(&self, arguments: &str) -> Command {
-        let plain = tribune(arguments);
+        let plain = command_of(&self.program, arguments);
         if let Some((program, prefix)) = self.wrapper.split_first() {
             let mut command = Command::new(program);
             command.args(prefix).arg(plain.get_program()).args(plain.get_args()).stdin(Stdio::null());
@@ -458,7 +465,7 @@ impl Machine {
     }
 
     fn operator_command(&self, arguments: &str) -> Command {
-        let mut command = tribune(arguments);
+        let mut command = command_of(&self.program, arguments);
         command.env("CONSUL_HTTP_ADDR", self.http().to_string());
         command.env("CONSUL_HTTP_TOKEN_FILE", self.path(MANAGEMENT_FILE));
         command
@@ -501,7 +508,11 @@ pub fn has_text(bytes: &[u8], text: &str) -> bool {
 
 /// Returns a command that runs the binary with these space-separated arguments and no input.
 pub fn tribune(arguments: &str) -> Command {
-    let mut command = Command::new(Program::Tribune.path().unwrap());
+    command_of(&Program::Tribune, arguments)
+}
+
+fn command_of(program: &Program, arguments: &str) -> Command {
+    let mut command = Command::new(program.path().unwrap());
     command.args(arguments.split_whitespace()).stdin(Stdio::null());
     command
 }

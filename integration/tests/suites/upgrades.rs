@@ -3,6 +3,7 @@
 mod callers;
 mod key_replication;
 mod released_hosts;
+mod rolling;
 mod traffic_rules;
 
 use std::cell::Cell;
