@@ -155,7 +155,8 @@ pub(crate) struct GossipEngine {
     fetching: bool,
     /// Whether a catch-up push-pull is scheduled because the last one discovered new members.
     catching_up: bool,
-    /// Whether this node is merging the members of the pool that it has just joined.
+    /// Whether the members that this node finds were in the pool before it. That holds until its first push-pull is
+    /// merged, because a packet can overtake the response, and while it merges one after having been alone.
     is_joining: bool,
     fetches: u64,
     /// Whether there are unpublished changes.
@@ -228,7 +229,7 @@ impl GossipEngine {
             file_writes: JoinSet::new(),
             fetching: false,
             catching_up: false,
-            is_joining: false,
+            is_joining: true,
             fetches: 0,
             dirty: true,
             published: now,

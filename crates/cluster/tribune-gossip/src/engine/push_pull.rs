@@ -93,7 +93,7 @@ impl GossipEngine {
         } = *response;
 
         // A node that is just joining does not rebroadcast, because the other members already have this state.
-        let spread = self.member_list.active_count() > 1;
+        let spread = !self.is_joining && self.member_list.active_count() > 1;
         if let Some(keys) = keyring {
             let shared = self.shared.clone();
             self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });

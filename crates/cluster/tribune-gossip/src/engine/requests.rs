@@ -207,8 +207,13 @@ impl GossipEngine {
         }
 
         let joins = request.purpose == PushPullPurpose::Join;
+        // The first member of a pool joins nobody. Any other request can overtake the response to this node's join.
+        if joins {
+            self.is_joining = false;
+        }
         self.mark_alive(request.from, request.metadata.clone(), now);
-        self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, true, now);
+        self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, !self.is_joining, now);
+        self.is_joining = false;
         let mut broadcasts = self.broadcasts.lock();
         if broadcasts.event_log().has_joined() {
             broadcasts.event_log_mut().witness(request.lamport);

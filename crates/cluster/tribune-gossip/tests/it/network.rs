@@ -28,6 +28,8 @@ struct State {
     /// Share of packets that get lost.
     loss: f64,
     delay: Duration,
+    /// The additional delay of responses, which lets packets overtake them.
+    response_delay: Duration,
     /// Drops all traffic from the first to the second.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     traffic: Traffic,
@@ -67,6 +69,7 @@ impl SimulatedNetwork {
             pools: BTreeMap::new(),
             loss: 0.0,
             delay: Duration::from_micros(500),
+            response_delay: Duration::ZERO,
             cuts: BTreeSet::new(),
             traffic: Traffic::default(),
             keyring: None,
@@ -81,6 +84,10 @@ impl SimulatedNetwork {
     /// Sets the mean delay in one direction.
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.0.lock().delay = delay;
+    }
+
+    pub(crate) fn delay_responses(&self, delay: Duration) {
+        self.0.lock().response_delay = delay;
     }
 
     /// Hosts that are started from now on encrypt with these keys.
@@ -214,7 +221,8 @@ impl GossipTransport for SimulatedTransport {
                 sleep(Duration::from_secs(3600)).await;
             }
 
-            sleep(delay).await;
+            let response_delay = self.network.0.lock().response_delay;
+            sleep(delay + response_delay).await;
             self.network.count(|traffic| {
                 traffic.exchanges += 1;
                 traffic.exchange_bytes += sent + response.len() as u64;

@@ -66,6 +66,28 @@ async fn fifty_members_converge_and_detect_failure_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_newcomer_does_not_rebroadcast_the_pool_if_a_packet_overtakes_its_join() {
+    let network = SimulatedNetwork::new(1);
+    let mut hosts = network.hosts(20, &GossipTiming::lan()).await;
+    settled(&hosts, 60).await;
+    // Lets the broadcasts about these members run out.
+    sleep(Duration::from_secs(20)).await;
+
+    let newcomer = network.host(20, GossipTiming::lan()).await;
+    network.delay_responses(Duration::from_secs(3));
+    network.record();
+    assert_eq!(newcomer.pool.join(&[hosts[0].address]).await.joined, 1);
+    hosts.push(newcomer);
+    settled(&hosts, 60).await;
+    sleep(Duration::from_secs(5)).await;
+
+    // The news of one member needs a small part of a packet.
+    let largest = network.recorded().iter().map(|packet| packet.len()).max().unwrap();
+    assert!(largest < tribune_gossip::PACKET_BYTES_MAX / 5, "{largest} bytes");
+    stop(hosts).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn join_burst_batches_member_list_updates() {
     let network = SimulatedNetwork::new(13);
     let mut hosts = Vec::new();
