@@ -186,7 +186,14 @@ impl Browser {
             text = self.text(selector).unwrap_or_default();
             Ok(text.contains(expected))
         });
-        found.with_context(|| format!("the page shows: {}", self.text("main").unwrap_or_default())).map(|()| text)
+        found.with_context(|| self.describe_page())?;
+        Ok(text)
+    }
+
+    /// Returns the address and the text of the page, which may be another site's or the browser's own.
+    fn describe_page(&self) -> String {
+        let address = self.run("return location.href").unwrap_or_default();
+        format!("{address} shows: {}", self.text("body").unwrap_or_default())
     }
 
     /// Returns the console messages that the page has logged since the last call.
