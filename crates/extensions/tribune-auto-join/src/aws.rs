@@ -131,7 +131,9 @@ impl AwsInstances {
             Some(region) => Ok(region),
             None => {
                 let found = IMDSv2RegionProvider::new().resolve_region(context).await;
-                found.ok().flatten().ok_or_else(|| "the instance metadata gave no region: add region=".to_owned())
+                let found =
+                    found.map_err(|error| format!("failed to read the instance's region ({error}): add region="));
+                found?.ok_or_else(|| "the instance metadata is disabled: add region=".to_owned())
             }
         }
     }
@@ -189,6 +191,10 @@ fn first_ipv6_address(instance: Ec2Instance) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use reqsign_core::StaticEnv;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
     use super::*;
 
     const PAGE: &str = "<DescribeInstancesResponse><reservationSet><item><instancesSet>\
@@ -197,6 +203,41 @@ mod tests {
         </networkInterfaceSet><privateIpAddress>10.0.0.1</privateIpAddress></item>\
         <item><privateIpAddress>10.0.0.2</privateIpAddress><ipAddress>192.0.2.2</ipAddress></item>\
         </instancesSet></item></reservationSet><nextToken>n</nextToken></DescribeInstancesResponse>";
+
+    /// Responds to every request with `body`, which serves as both the token and the region.
+    async fn serve_metadata(listener: TcpListener, body: &str) {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut lines = BufReader::new(&mut stream).lines();
+            while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+            let response =
+                format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    async fn find_region_in_metadata(body: &str) -> Result<String, String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let envs = [("AWS_EC2_METADATA_SERVICE_ENDPOINT".to_owned(), endpoint)].into();
+        let context = signing_context().await.unwrap().with_env(StaticEnv { home_dir: None, envs });
+        let instances = AwsInstances::parse(&mut JoinStringPairs::parse("tag_key=a tag_value=b").unwrap()).unwrap();
+        tokio::select! {
+            found = instances.find_region(&context) => found,
+            () = serve_metadata(listener, body) => unreachable!(),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_default_region_is_that_of_the_instance() {
+        assert_eq!(find_region_in_metadata("eu-west-1").await.as_deref(), Ok("eu-west-1"));
+    }
+
+    #[tokio::test]
+    async fn a_failure_to_read_the_region_names_its_cause() {
+        let error = find_region_in_metadata("<html>").await.unwrap_err();
+        assert!(error.contains("invalid IMDS region response") && error.contains("add region="), "{error}");
+    }
 
     #[test]
     fn each_address_type_selects_its_own_field() {

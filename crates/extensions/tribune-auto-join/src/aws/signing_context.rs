@@ -1,11 +1,12 @@
-//! Provides reqsign with HTTP, files and hashing, from the libraries that the agent already has.
+//! Provides reqsign with HTTP, files, timers and hashing, from the libraries that the agent already has.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use reqsign_core::crypto::CryptoProvider;
-use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv};
+use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Sleep};
 use tribune_trust_store::{ProxyVariables, TrustedCertificates};
 
 /// Maximum size of a response, in bytes.
@@ -19,7 +20,8 @@ pub(super) async fn signing_context() -> Result<Context, String> {
     // Loading the host's certificates takes disk I/O.
     let client = tokio::task::spawn_blocking(build_client).await.map_err(|error| error.to_string())?;
     let own = SigningEnvironment(client.map_err(|error| format!("failed to set up HTTPS: {error}"))?);
-    Ok(Context::new().with_env(OsEnv).with_file_read(own.clone()).with_http_send(own.clone()).with_crypto(own))
+    let context = Context::new().with_env(OsEnv).with_file_read(own.clone()).with_http_send(own.clone());
+    Ok(context.with_sleep(own.clone()).with_crypto(own))
 }
 
 fn build_client() -> Result<reqwest::Client, Box<dyn std::error::Error + Send + Sync>> {
@@ -56,6 +58,13 @@ fn request_error(error: reqwest::Error) -> Error {
 impl FileRead for SigningEnvironment {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
         tokio::fs::read(path).await.map_err(|error| Error::unexpected(format!("{path}: {error}")))
+    }
+}
+
+impl Sleep for SigningEnvironment {
+    async fn sleep(&self, duration: Duration) -> Result<(), Error> {
+        tokio::time::sleep(duration).await;
+        Ok(())
     }
 }
 
