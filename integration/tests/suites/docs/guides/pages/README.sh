@@ -5,7 +5,7 @@ fixture() {
     for host in server1 server2; do
         ssh "$host" sudo tee /etc/systemd/system/web.service >/dev/null <<'END'
 [Service]
-ExecStart=/usr/bin/python3 -m http.server 8080 --directory /usr/share/doc/tribune
+ExecStart=/usr/bin/python3 -m http.server 8080 --directory /usr/share/doc
 END
         ssh "$host" sudo systemctl start web
     done
