@@ -168,7 +168,8 @@ class AwsTest(JoinTest):
         string = self.string("access_key_id=string secret_access_key=hidden-wrong")
         lists = {"retry_join": [string], "retry_join_wan": [string]}
         config = {**wan_server(), **lists, "log_level": "trace", "telemetry": {"prometheus_retention_time": "1h"}}
-        agent = start_agent(self, config, env=self.env).wait_for_leader()
+        # It elects no leader, because it cannot rule out a cluster at the addresses that it fails to find.
+        agent = start_agent(self, config, env=self.env)
         wait_for(lambda: agent.metric("tribune_join_discovery_failures") >= 2, True)
         wait_for(lambda: "AuthFailure" in agent.log(), True)
         description = json.dumps(agent.get("/v1/agent/self"))

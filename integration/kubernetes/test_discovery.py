@@ -80,6 +80,7 @@ class Join(unittest.TestCase):
     def start(self, name, labels, *flags, annotated=None):
         """Starts an agent that gossips on a port that only the annotation can reveal."""
         command = ["/bin/tribune", "agent", "-data-dir=/data", "-client=0.0.0.0", "-serf-lan-port=9301", *flags]
+        command.append("-unauthenticated-networks=10.244.0.0/16")
         probe = {"httpGet": {"path": "/v1/tribune/ready", "port": 8500}}
         container = {
             "name": "tribune",

@@ -170,6 +170,8 @@ class Annotations(SyncTest):
         objects.backed_service("notes", "ledger", "10.1.0.1")
         objects.namespace("unlisted")
         objects.backed_service("unlisted", "other", "10.1.0.2", annotated={"service-name": "ledger-notes"})
+        # It would count as a failed Service in later tests.
+        self.addCleanup(kube.delete, "services", "unlisted", "other")
         until("the Event", lambda: any("may not add" in each["message"] for each in kube.items("events", "unlisted")))
         becomes(lambda: self.ports("ledger-notes"), {"10.1.0.1": 8080})
 
