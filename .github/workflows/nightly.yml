@@ -43,6 +43,8 @@ jobs:
             options: --privileged --volume /tmp
           - script: resilience
             options: --privileged --volume /tmp
+          - script: upgrades
+            options: --privileged
     container:
       image: rust:1.100.1-bookworm
       options: --init ${{ matrix.options }}
