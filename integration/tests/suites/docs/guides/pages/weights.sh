@@ -2,10 +2,11 @@
 
 # glibc prefers this host's own address, which is blue. 3% are more than five standard deviations of this sample.
 canary_gets_a_tenth() {
-    local count=0 n
-    for ((n = 0; n < 3000; n++)); do
-        if [[ $(getent ahosts web.service.consul) = 10.0.1.22* ]]; then count=$((count + 1)); fi
-    done
+    local count
+    # One process makes all lookups, because starting 3,000 takes minutes on a slow machine.
+    count=$(/usr/bin/python3 -c 'import socket
+firsts = [socket.getaddrinfo("web.service.consul", None, flags=socket.AI_ADDRCONFIG)[0][4][0] for _ in range(3000)]
+print(firsts.count("10.0.1.22"))')
     ((count >= 210 && count <= 390))
 }
 
