@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Dependencies of App.java. The Nacos client has the version listed in dubbo-dependencies-bom. -->
+<!-- Dependencies of App.java. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>tribune.nacos</groupId>
