@@ -15,7 +15,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -60,6 +60,8 @@ pub(crate) struct DiskSpace {
     seen: Mutex<DiskUsage>,
     /// Bytes reserved for proposals that are not written yet.
     in_flight: Arc<AtomicU64>,
+    /// Whether a write has been refused since [`Self::take_refusal`].
+    has_refused: AtomicBool,
 }
 
 /// Disk space that is reserved for a proposal until this is dropped.
@@ -99,7 +101,13 @@ impl ServerDiskNeeds {
 impl DiskSpace {
     pub(crate) fn new(directory: PathBuf, growth: LogGrowth) -> Self {
         let seen = read_disk_usage(&directory);
-        Self { directory, growth, seen: Mutex::new(seen), in_flight: Arc::default() }
+        Self {
+            directory,
+            growth,
+            seen: Mutex::new(seen),
+            in_flight: Arc::default(),
+            has_refused: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -139,6 +147,8 @@ impl DiskSpace {
             seen.available = seen.available.saturating_sub(self.in_flight.load(Ordering::Relaxed));
         }
         if seen.available < needed {
+            // A reservation of nothing only asks whether the disk is full.
+            self.has_refused.fetch_or(bytes > 0, Ordering::Relaxed);
             return Err(self.disk_full_error(seen.available, needed));
         }
         seen.available -= taken;
@@ -150,7 +160,16 @@ impl DiskSpace {
     pub(crate) fn check_for_entries(&self, bytes: usize) -> Result<(), Error> {
         let DiskUsage { available, reserve, .. } = read_disk_usage(&self.directory);
         let needed = reserve / 4 + bytes as u64 * WRITE_FACTOR;
-        if available < needed { Err(self.disk_full_error(available, needed)) } else { Ok(()) }
+        if available < needed {
+            self.has_refused.store(true, Ordering::Relaxed);
+            return Err(self.disk_full_error(available, needed));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a write has been refused since the last call.
+    pub(crate) fn take_refusal(&self) -> bool {
+        self.has_refused.swap(false, Ordering::Relaxed)
     }
 
     /// Fails if writing `bytes` would leave too little space for the log.

@@ -132,6 +132,26 @@ fn a_state_at_its_quota_is_restored_beside_a_long_log() {
 
 #[test]
 #[ignore = "needs root; run .ci/suite resilience"]
+fn the_log_is_compacted_for_a_large_write_while_small_ones_still_fit() {
+    const LARGE_BYTES: usize = 4 << 20;
+
+    let disk = SmallDisk::mount().unwrap();
+    disk.resize(200).unwrap();
+    let mut settings = NodeSettings { data_dir: Some(disk.data_dir()), ..Default::default() };
+    settings.configuration["limits"] = json!({"kv_max_value_size": LARGE_BYTES, "state_max_bytes": 1 << 30});
+    // The reserve is 12.5 MiB, and a write needs four times its size.
+    disk.fill_except(24 << 20).unwrap();
+    let node = TestNode::start_with(settings).unwrap();
+
+    let large = Request::new("PUT", "/v1/kv/large").body(vec![0; LARGE_BYTES]);
+    let refusal = large.send_within(node.http(), LIMIT).unwrap().text();
+    assert!(refusal.contains("free on the disk"), "{refusal}");
+    eventually("the log is compacted", LIMIT, || Ok(node.log().contains("compacted the log file"))).unwrap();
+    assert_eq!(put(&node, "small", 0).status, 200);
+}
+
+#[test]
+#[ignore = "needs root; run .ci/suite resilience"]
 fn a_state_that_has_filled_the_disk_opens_and_shrinks() {
     let disk = SmallDisk::mount().unwrap();
     disk.resize(256).unwrap();

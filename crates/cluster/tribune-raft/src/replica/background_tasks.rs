@@ -202,11 +202,14 @@ impl Replica {
     fn compact_log(&self, compacted: &mut Option<u64>, is_turn: bool) {
         let Some(space) = &self.0.space else { return };
         let purged = self.0.metrics.borrow_watched().purged.map(|id| id.index);
+        if purged <= *compacted && !is_turn {
+            return;
+        }
+
+        // A disk that still has room for small writes would otherwise refuse large ones forever.
+        let is_short = space.take_refusal() || self.lacks_disk_space(WritePriority::Data);
         let moved = self.0.log.with_sizes(|sizes| sizes.sum_bytes(0..u64::MAX));
-        if (purged > *compacted || is_turn)
-            && self.lacks_disk_space(WritePriority::Data)
-            && space.check_for_log(moved).is_ok()
-        {
+        if is_short && space.check_for_log(moved).is_ok() {
             self.0.log.queue_compaction();
             *compacted = purged;
         }
