@@ -121,9 +121,10 @@ pub(crate) struct ReplicaInner {
     /// Permits for pending proposals: those in this server's log, and those forwarded to the leader.
     proposals: Arc<Semaphore>,
     forwarded_proposals: Arc<Semaphore>,
-    /// Read-index batchers: lease-based, quorum-confirmed, and quorum-confirmed on behalf of other servers.
+    /// Read-index batchers: one for each kind of read, and a quorum-confirmed one on behalf of other servers.
     lease_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads: ReadIndexBatcher<ReadIndexOutcome>,
+    settled_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads_for_others: ReadIndexBatcher<ReadIndexOutcome>,
     leader_contact: LeaderContact,
     staleness: Arc<StalenessClock>,

@@ -197,6 +197,9 @@ pub(crate) enum ProposeReply {
 pub(crate) struct ReadIndexCall {
     /// Whether a quorum must confirm the leadership. Otherwise the leader's lease is sufficient.
     pub(crate) confirmed: bool,
+    /// Whether the leader first commits what is in its log. Version 0.1 ignores it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) settled: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -150,7 +150,7 @@ impl Replica {
         let confirmed = if Fault::WriteDecidedByLease.is_planted() {
             self.read(ReadConsistency::Default).await?
         } else {
-            self.confirmed_state().await?
+            self.settled_state().await?
         };
         if let Some(caller) = TokenReference::of(authority) {
             recheck_token(&confirmed, &caller, command)?;

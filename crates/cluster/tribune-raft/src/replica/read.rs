@@ -27,6 +27,17 @@ use crate::wire::{ReadIndexCall, ReadIndexReply};
 /// Delay between attempts while there is no leader. A leader change ends it early.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// What the index of a read must cover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadIndexKind {
+    /// Every acknowledged write, if the leader's lease is right.
+    Leased,
+    /// Every acknowledged write.
+    Confirmed,
+    /// Also every entry that the leader has not committed yet.
+    Settled,
+}
+
 /// The outcome of a read-index request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadIndexOutcome {
@@ -61,19 +72,27 @@ impl Replica {
             return Ok(self.state());
         }
         // The slow path is boxed to keep the fast-path future small.
-        self.read_with_read_index(false).await
+        self.read_with_read_index(ReadIndexKind::Leased).await
     }
 
     /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a
     /// clock.
     ///
-    /// Any code that decides the outcome of a write without the log must use this: a no-op, a rejection, a session
-    /// renewal.
+    /// Any code that decides the outcome of a write without the log must use at least this: a no-op, a rejection,
+    /// a session renewal.
     pub async fn confirmed_state(&self) -> Result<Arc<State>, Error> {
         if self.can_read_locally(true) {
             return Ok(self.state());
         }
-        self.read_with_read_index(true).await
+        self.read_with_read_index(ReadIndexKind::Confirmed).await
+    }
+
+    /// Like [`Self::confirmed_state`], but first waits for the entries that are in the leader's log.
+    ///
+    /// A caller may have given up on one of them, and correct it with another write. If that were decided first, it
+    /// would be skipped as a no-op, and the earlier one would take effect after it.
+    pub(super) async fn settled_state(&self) -> Result<Arc<State>, Error> {
+        self.read_with_read_index(ReadIndexKind::Settled).await
     }
 
     /// Performs a consistent read and records its latency as Consul does.
@@ -84,12 +103,16 @@ impl Replica {
         state
     }
 
-    pub(super) fn read_with_read_index(&self, confirmed: bool) -> BoxFuture<'_, Result<Arc<State>, Error>> {
+    pub(super) fn read_with_read_index(&self, kind: ReadIndexKind) -> BoxFuture<'_, Result<Arc<State>, Error>> {
         Box::pin(async move {
-            let batcher = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
+            let batcher = match kind {
+                ReadIndexKind::Leased => &self.0.lease_reads,
+                ReadIndexKind::Confirmed => &self.0.quorum_reads,
+                ReadIndexKind::Settled => &self.0.settled_reads,
+            };
             let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
             loop {
-                let read_index = batcher.next_result(|| self.request_read_index(confirmed));
+                let read_index = batcher.next_result(|| self.request_read_index(kind));
                 match tokio::time::timeout_at(deadline, read_index).await {
                     Ok(ReadIndexOutcome::From(index)) => {
                         if !Fault::ReadBeforeApplied.is_planted() {
@@ -107,13 +130,19 @@ impl Replica {
     }
 
     /// Requests the read index from the leader: the index that must be applied to match the leader's state.
-    async fn request_read_index(&self, confirmed: bool) -> ReadIndexOutcome {
-        let Some(leader) = self.remote_leader() else { return self.read_index_as_leader(confirmed).await };
+    async fn request_read_index(&self, kind: ReadIndexKind) -> ReadIndexOutcome {
+        let confirmed = kind != ReadIndexKind::Leased;
+        let settled = kind == ReadIndexKind::Settled;
+        let Some(leader) = self.remote_leader() else {
+            let outcome = self.read_index_as_leader(confirmed).await;
+            return if settled { self.settle_read_index(outcome).await } else { outcome };
+        };
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
-        let until = Instant::now() + self.read_index_timeout();
-        let request = ReadIndexCall { confirmed };
+        // A commit may take as long as any write.
+        let until = Instant::now() + if settled { self.0.config.rpc_hold_timeout } else { self.read_index_timeout() };
+        let request = ReadIndexCall { confirmed, settled };
         let mut call = std::pin::pin!(self.0.client.call(&leader, RaftMethod::ReadIndex, request, until));
         loop {
             match tokio::time::timeout(RETRY_PAUSE, &mut call).await {
@@ -162,6 +191,24 @@ impl Replica {
             Ok(linearizer) => ReadIndexOutcome::From(linearizer.read_log_id().index()),
             Err(RaftError::Fatal(_)) => ReadIndexOutcome::Stopped,
             Err(RaftError::APIError(_)) => ReadIndexOutcome::NoLeader,
+        }
+    }
+
+    /// Raises the leader's read index to the end of its log, once that is committed.
+    pub(super) async fn settle_read_index(&self, outcome: ReadIndexOutcome) -> ReadIndexOutcome {
+        let ReadIndexOutcome::From(index) = outcome else { return outcome };
+        let (term, last) = {
+            let metrics = self.0.metrics.borrow_watched();
+            (metrics.current_term, metrics.last_log_index.unwrap_or(0))
+        };
+        let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
+        loop {
+            match self.wait_applied(last, Instant::now() + RETRY_PAUSE).await {
+                Ok(()) => return ReadIndexOutcome::From(index.max(last)),
+                // The next leader may have a shorter log, so the caller must ask that one.
+                Err(Error::Lags(_)) if self.leads_in(term) && Instant::now() < deadline => {}
+                Err(_) => return ReadIndexOutcome::NoLeader,
+            }
         }
     }
 

@@ -372,8 +372,12 @@ impl Replica {
     }
 
     async fn serve_read_index(&self, body: &[u8]) -> Result<ReadIndexReply, ServeError> {
-        let ReadIndexCall { confirmed } = self.open_envelope::<ReadIndexCall>(body)?.payload;
-        Ok(match self.read_index_for_others(confirmed).await {
+        let ReadIndexCall { confirmed, settled } = self.open_envelope::<ReadIndexCall>(body)?.payload;
+        let mut outcome = self.read_index_for_others(confirmed).await;
+        if settled {
+            outcome = self.settle_read_index(outcome).await;
+        }
+        Ok(match outcome {
             ReadIndexOutcome::From(index) => {
                 self.0.network.commit_notices.release(index);
                 ReadIndexReply::Index(index)

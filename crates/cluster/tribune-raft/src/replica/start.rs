@@ -128,6 +128,7 @@ impl Replica {
             forwarded_proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
             lease_reads: ReadIndexBatcher::new(),
             quorum_reads: ReadIndexBatcher::new(),
+            settled_reads: ReadIndexBatcher::new(),
             quorum_reads_for_others: ReadIndexBatcher::new(),
             leader_contact: LeaderContact::new(),
             staleness,

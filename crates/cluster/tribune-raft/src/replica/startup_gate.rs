@@ -21,6 +21,7 @@ use tracing::warn;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Command, Index, ReadConsistency, Topic};
 
+use super::read::ReadIndexKind;
 use super::{ErasedReplica, Replica};
 use crate::error::Error;
 use crate::types::LogProposal;
@@ -81,7 +82,7 @@ impl Replica {
             tokio::select! {
                 biased;
                 _ = gate.wait() => return Ok(()),
-                read = self.read_with_read_index(false) => drop(read?),
+                read = self.read_with_read_index(ReadIndexKind::Leased) => drop(read?),
             }
             let hold = self.0.config.rpc_hold_timeout;
             timeout(hold, gate.wait()).await.map(|_| ()).map_err(|_| Error::Lags(hold))

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tribune_core::{
-    Command, CommandOutcome, KvChange, KvKey, KvPut, KvPutMode, KvValue, ReadConsistency, SessionChange,
+    Authority, Command, CommandOutcome, KvChange, KvKey, KvPut, KvPutMode, KvValue, ReadConsistency, SessionChange,
 };
-use tribune_raft::{ClusterAdminError, Error, LeaderService};
+use tribune_raft::{ClusterAdminError, Error, LeaderService, RaftMethod};
 
 use crate::harness::cluster::{Cluster, id, try_propose, until};
 use crate::harness::{change_sessions, create_session, propose, put_key, register, session_id};
@@ -61,6 +61,31 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
     }
     assert!(matches!(suspended.call_leader(Bytes::new()).await, Err(Error::NoLeader(_))));
     assert!(matches!(suspended.admin().remove_server("unknown").await, Err(ClusterAdminError::NoLeader(_))));
+    cluster.end().await;
+}
+
+/// A caller that has given up on a write corrects it with another. That one must not be taken for a no-op.
+#[tokio::test(start_paused = true)]
+async fn a_write_is_not_decided_ahead_of_an_entry_in_the_log() {
+    let cluster = Cluster::bootstrap(3).await;
+    cluster.network.set_round_trip(Duration::from_millis(2));
+    for key in ["through-leader", "through-follower"] {
+        let leader = cluster.get(cluster.leader().await);
+        let entry_point = if key == "through-leader" { leader } else { cluster.get(cluster.follower().await) };
+        assert_eq!(propose(entry_point, put_key(key, "wanted")).await, CommandOutcome::Applied);
+
+        // The entry stays uncommitted for a while, although the followers confirm their leader.
+        cluster.network.drop_responses(RaftMethod::AppendEntries, 2);
+        let abandoned = timeout(Duration::from_millis(1), try_propose(leader, put_key(key, "abandoned"))).await;
+        assert!(abandoned.is_err(), "{abandoned:?}");
+        propose(entry_point, put_key(key, "wanted")).await;
+
+        propose(leader, put_key("later", key)).await;
+        let state = leader.confirmed_state().await.unwrap();
+        let stored =
+            state.view(&Authority::unrestricted()).kv_entry(&KvKey::new(key).unwrap()).unwrap().value.value.clone();
+        assert_eq!(stored, KvValue::from(b"wanted".to_vec()), "{key}");
+    }
     cluster.end().await;
 }
 
