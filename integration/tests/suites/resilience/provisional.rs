@@ -17,6 +17,7 @@ fn instances_stay_in_service_when_a_long_partition_heals() {
     const PARTITION: Duration = Duration::from_secs(25);
     /// An instance of web on the isolated server itself.
     const ON_SERVER: u16 = 8000;
+    const ALIVE: u8 = 1;
 
     let Some((federation, network)) = start() else { return };
     let cluster = federation.dc(0);
@@ -44,8 +45,11 @@ fn instances_stay_in_service_when_a_long_partition_heals() {
     }
     eventually("the agent announces that it has yet to sync", LIMIT, || {
         let members = cluster.get(ISOLATED, "/v1/agent/members")?.json()?;
-        let agent = members.as_array().unwrap().iter().find(|member| member["Name"] == cluster.name(CLIENTS[0]));
-        Ok(agent.is_some_and(|agent| agent["Tags"]["sync"] == "pending"))
+        let member = |number| members.as_array().unwrap().iter().find(|it| it["Name"] == cluster.name(number));
+        let Some(agent) = member(CLIENTS[0]) else { return Ok(false) };
+        let has_recovered = OTHERS.into_iter().all(|server| member(server).is_some_and(|it| it["Status"] == ALIVE));
+        // If gossip was slow to report the other servers as failed, the agent has counted as stalled ever since.
+        Ok(agent["Tags"]["sync"] == "pending" || (agent["Tags"]["sync"] == "stalled" && has_recovered))
     })
     .unwrap();
 
