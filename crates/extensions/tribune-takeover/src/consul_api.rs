@@ -12,6 +12,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
+use flate2::read::GzDecoder;
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Method, StatusCode, Uri, Version};
@@ -150,16 +151,20 @@ impl ConsulApi {
     }
 
     /// Returns a snapshot archive. Consul's leader sometimes resets the connection over which it sends one to the agent.
+    /// An agent that has begun its response by then ends it early, with the status 200.
     pub(crate) async fn snapshot(&self, token: &TokenSecret) -> Result<Bytes, ConsulFailure> {
         let mut attempt = 1;
         loop {
             match self.get("/v1/snapshot", token).await {
                 Err(failure) if attempt < SNAPSHOT_ATTEMPTS && failure.text.contains("connection reset") => {
                     tracing::debug!(attempt, "requesting the snapshot again because a connection was reset");
-                    attempt += 1;
+                }
+                Ok(response) if attempt < SNAPSHOT_ATTEMPTS && !is_whole_gzip(response.body().clone()).await => {
+                    tracing::debug!(attempt, "requesting the snapshot again because it is incomplete");
                 }
                 response => return Ok(response?.into_body()),
             }
+            attempt += 1;
         }
     }
 
@@ -236,6 +241,11 @@ pub(crate) fn request_token(request: &Request) -> TokenSecret {
     token_or_anonymous(&query, request.headers())
 }
 
+async fn is_whole_gzip(archive: Bytes) -> bool {
+    let unpack = move || io::copy(&mut GzDecoder::new(archive.as_ref()), &mut io::sink());
+    matches!(tokio::task::spawn_blocking(unpack).await, Ok(Ok(_)))
+}
+
 fn remove_connection_headers(headers: &mut HeaderMap) {
     for name in [CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE] {
         headers.remove(name);
@@ -271,14 +281,20 @@ mod tests {
 
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(b"archive").unwrap();
+        let archive = gzip.finish().unwrap();
+        let reset = b"read: connection reset by peer".to_vec();
+        let responses = [(500, reset), (200, archive[..archive.len() / 2].to_vec()), (200, archive.clone())];
         std::thread::spawn(move || {
-            for (status, body) in [(500, "read: connection reset by peer"), (200, "archive")] {
+            for (status, body) in responses {
                 let (mut socket, _) = listener.accept().unwrap();
                 BufReader::new(&socket).lines().map(Result::unwrap).find(String::is_empty).unwrap();
-                write!(socket, "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n{body}").unwrap();
+                write!(socket, "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n").unwrap();
+                socket.write_all(&body).unwrap();
             }
         });
         let consul = ConsulApi::new(&ConsulEndpoint { url, tls: ClientTls::default() }).unwrap();
-        assert_eq!(consul.snapshot(&TokenSecret::ANONYMOUS).await.unwrap(), "archive");
+        assert_eq!(consul.snapshot(&TokenSecret::ANONYMOUS).await.unwrap(), archive);
     }
 }
