@@ -160,7 +160,14 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
 
     let resolution = ["consul_acl_ResolveToken_count ", "consul_acl_token_cache_hit ", "consul_acl_token_cache_miss "];
     wait_for(cluster.node(client), &resolution);
-    wait_for(cluster.node(client), &["consul_serf_member_update{"]);
+    // The client removes a tag after its first sync, which at least the server that it has joined sees. The servers may
+    // have set all of theirs before it joined.
+    eventually("a changed member is counted", LIMIT, || {
+        let scrape = |server| Ok(cluster.node(server).get("/v1/agent/metrics?format=prometheus")?.text());
+        let texts: Vec<_> = cluster.servers().map(scrape).collect::<anyhow::Result<_>>()?;
+        Ok(texts.iter().any(|text| text.contains("\nconsul_serf_member_update{")))
+    })
+    .unwrap();
     wait_for(cluster.node(leader), &resolution);
     let counts = [
         "consul_acl_token_upsert_count ",
