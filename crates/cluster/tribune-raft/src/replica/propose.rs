@@ -128,7 +128,8 @@ impl Replica {
     /// Returns the outcome of a command that is denied, rejected or a no-op, or `None` if it must be written.
     ///
     /// Most commands change something, so the unconfirmed state is checked first, but only to send a command to the
-    /// log. Any other outcome is rechecked against a confirmed state, because a lease can be wrong.
+    /// log. Any other outcome is rechecked against a settled state, because a lease can be wrong, and an entry in the
+    /// log may still change it.
     async fn outcome_without_log(
         &self,
         authority: &Authority,

@@ -1,7 +1,7 @@
 //! Reads and their consistency modes: linearizable by read index or leader lease, or stale.
 //!
 //! Only reads may rely on the leader's lease. Code that decides the outcome of a write calls
-//! `Replica::confirmed_state`.
+//! `Replica::confirmed_state`, and a proposal that skips the log calls `Replica::settled_state`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
