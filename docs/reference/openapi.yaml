@@ -504,6 +504,19 @@ paths:
                   Unlinked: {type: array, items: {type: string}, description: Those that only its Consul reaches.}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/takeover/consul-reload:
+    put:
+      tags: [Operations]
+      operationId: reloadConsul
+      summary: Reload this host's Consul, unless it accepts the recovery token
+      description: |
+        The last step of `-from-consul`. Needs the operator socket. Requests about registrations are held meanwhile.
+      parameters:
+        - {name: pid, in: query, required: true, description: The ID of Consul's process., schema: {type: integer}}
+      responses:
+        "200": {description: Consul accepts the token.}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/takeover/{action}:
     put:
       tags: [Operations]

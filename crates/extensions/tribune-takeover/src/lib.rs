@@ -28,6 +28,7 @@ mod old_events;
 mod registrations;
 mod remote_guard;
 
+mod consul_reload;
 mod gate;
 mod idle_copy;
 mod messages;

@@ -29,6 +29,7 @@ use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_rpc::RetryClass;
 
 use crate::consul_api::ConsulApi;
+use crate::consul_reload::ConsulReload;
 use crate::coordinator::poll_wait;
 use crate::data_dir::read_registrations;
 use crate::gate::RequestGate;
@@ -139,6 +140,7 @@ pub struct ParticipantConfig {
 pub struct TakeoverParticipant {
     pub(crate) config: ParticipantConfig,
     pub(crate) gate: RequestGate,
+    pub(crate) consul_reload: ConsulReload,
     pub(crate) old_events: OldEvents,
     /// The position among the servers of the one to call first.
     leader: AtomicUsize,
@@ -167,9 +169,8 @@ impl TakeoverParticipant {
         let saved = config.saved_route.unwrap_or_default();
         config.host.route_dns(Some(saved.registry).filter(|registry| *registry == ActiveRegistry::Tribune));
         let gate = RequestGate::new(TakeoverRoute { paused: true, ..saved });
-        let (leader, has_leader, awaits_backup) = Default::default();
-        let old_events = OldEvents::default();
-        Self { config, gate, old_events, leader, has_leader, handback_turn: Mutex::new(()), awaits_backup }
+        let (consul_reload, old_events, leader, has_leader, handback_turn, awaits_backup) = Default::default();
+        Self { config, gate, consul_reload, old_events, leader, has_leader, handback_turn, awaits_backup }
     }
 
     /// Returns where requests go.

@@ -2,6 +2,7 @@
 
 mod operator_request;
 mod proxied_request;
+mod reload_request;
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -292,6 +293,8 @@ impl TakeoverParticipant {
             return (StatusCode::SERVICE_UNAVAILABLE, NEEDS_TOKEN).into_response();
         }
         metrics::counter!("tribune.takeover.proxied").increment(1);
+        let _admitted =
+            if is_about_registrations(request.uri()) { Some(self.consul_reload.admit_request().await) } else { None };
         self.config.consul.forward(request).await.unwrap_or_else(|failure| {
             let outcome = if failure.is_unsent { "" } else { "; the request may still take effect" };
             (StatusCode::INTERNAL_SERVER_ERROR, format!("{}{outcome}", failure.text)).into_response()
@@ -303,6 +306,9 @@ impl TakeoverParticipant {
             let route = self.route();
             let draining = Some(self.gate.writes_in_flight()).filter(|writes| route.paused && *writes > 0);
             return json_response(&TakeoverRouteBody { route, draining });
+        }
+        if request.method() == Method::PUT && path == "/consul-reload" {
+            return Box::pin(self.handle_reload_request(request)).await;
         }
         let (datacenter, call) = match parse_operator_request(path, &request) {
             Ok(parsed) => parsed,
@@ -350,6 +356,13 @@ pub fn without_wait(uri: &Uri) -> Uri {
     let is_kept = |pair: &&str| !is_wait_parameter(pair);
     let kept: Vec<&str> = uri.query().unwrap_or_default().split('&').filter(is_kept).collect();
     format!("{}?{}", uri.path(), kept.join("&")).trim_end_matches('?').parse().unwrap_or_else(|_| uri.clone())
+}
+
+/// Returns whether a request may use the registrations of Consul's agent. A blocking query would prevent a reload.
+fn is_about_registrations(uri: &Uri) -> bool {
+    let path = routed_path(uri.path());
+    let is_below = |prefix| path.strip_prefix("/v1/agent/").is_some_and(|rest| rest.starts_with(prefix));
+    ["service", "check", "health", "maintenance"].into_iter().any(is_below) && !is_blocking(uri)
 }
 
 fn is_blocking(uri: &Uri) -> bool {

@@ -47,6 +47,13 @@ impl Client {
         self.send_change_and_decode(&request).await
     }
 
+    /// Has the agent reload the Consul with this process ID, unless that accepts the recovery token. Needs the operator
+    /// socket.
+    pub async fn reload_consul(&self, pid: i32) -> Result<(), Error> {
+        let request = ApiRequest::put(&["tribune", "takeover", "consul-reload"]).with_parameter("pid", pid.to_string());
+        self.send_change(&request).await
+    }
+
     /// Lets a job go on if it waits at `barrier`, and returns it.
     pub async fn release_takeover(
         &self,

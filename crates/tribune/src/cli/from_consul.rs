@@ -1,11 +1,11 @@
 //! `-from-consul` of `init` and `join`: enrolls a host on which Consul runs, and puts Tribune in front of Consul.
 //!
 //! ```text
-//!   read Consul ─▶ write files ─▶ reach Consul ─▶ enroll ─▶ start the agent ─▶ redirect Consul's clients
-//!                  ╰──── a failure removes everything ────╯  ╰── the command can be repeated, or reset ──╯
+//!   read Consul ─▶ write files ─▶ reach Consul ─▶ enroll ─▶ start the agent ─▶ redirect clients ─▶ reload Consul
+//!                  ╰──── a failure removes everything ────╯  ╰────── the command can be repeated, or reset ──────╯
 //! ```
 //!
-//! While Consul is in charge, clients are redirected last, so no failure before that affects them.
+//! While Consul is in charge, clients are redirected only to a working agent, so no earlier failure affects them.
 
 pub(super) mod clean_up;
 mod consul_service;
@@ -104,9 +104,9 @@ impl HostWithConsul {
         enrolled
     }
 
-    /// Lets the agent run as Consul's user, and gives it access to Consul's API.
+    /// Lets the agent run as Consul's user, and gives it a token for Consul's API.
     pub(super) fn prepare_start(&self, settings: &Settings) -> anyhow::Result<()> {
-        self.service.provide_recovery_token(&self.consul, settings)?;
+        self.consul.provide_recovery_token(self.service.owner)?;
         let (_, warnings) = Settings::read(&ConfigSources::of_paths(&[CONFIG_DIR.into()]))?;
         for warning in warnings {
             eprintln!("warning: {warning}");
@@ -133,6 +133,7 @@ impl HostWithConsul {
         };
         block_on(repeat_check(is_open)).context("the agent is not ready for Consul's clients; run this again")?;
         redirect::redirect_clients(&self.consul.rules)?;
+        self.service.load_recovery_token(&self.consul, &client)?;
 
         let ports: Vec<_> = self.consul.rules.ports().map(|port| port.usual.to_string()).collect();
         let mut text = format!("Consul's clients on the ports {} now reach Tribune.\n", ports.join(", "));

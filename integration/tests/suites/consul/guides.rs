@@ -83,6 +83,8 @@ fn a_host_is_refused_reset_added_and_cleaned_up() {
                 "reset_gives_consul_its_clients_back",
                 "web2_joins_twice",
                 "check_is_ready_at_once",
+                "an_interrupted_join_prevents_the_switch",
+                "clients_do_not_notice_the_reload",
                 "the_rules_return_after_a_reboot",
                 "the_rules_survive_the_firewall",
             ],

@@ -7,6 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use http::StatusCode;
 use ipnet::Ipv4Net;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -28,6 +29,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Consul's default ports for HTTP, HTTPS and DNS.
 const USUAL_PORTS: [u16; 3] = [8500, 8501, 8600];
+
+const UNFINISHED_ENROLLMENT: &str = "Consul does not accept the recovery token, so its clients are unknown: repeat \
+                                     this host's command with -from-consul";
 
 /// The source addresses that the rules for nftables give to Tribune's own connections to Consul.
 pub const OWN_SOURCES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 85, 0, 0), 16);
@@ -55,8 +59,12 @@ impl TakeoverParticipant {
 
     /// Describes a way on which clients reach Consul's agent, if there is one.
     pub(super) async fn find_bypass(&self) -> Option<String> {
+        let listeners = match self.consul_listeners().await {
+            Ok(listeners) => listeners,
+            Err(reason) => return Some(reason.to_owned()),
+        };
         let mut probes = Vec::new();
-        for listener in self.consul_listeners().await {
+        for listener in listeners {
             // No rule can redirect the clients of a Unix socket.
             if listener.starts_with("unix://") {
                 return Some(format!("Consul listens on {listener}"));
@@ -81,14 +89,20 @@ impl TakeoverParticipant {
     }
 
     /// Returns the addresses at which clients expect Consul. There are none if it has been moved out of their way.
-    async fn consul_listeners(&self) -> Vec<String> {
+    async fn consul_listeners(&self) -> Result<Vec<String>, &'static str> {
         let consul = &self.config.consul;
         let response = timeout(STEP_TIMEOUT, consul.get("/v1/agent/self", &self.config.host.agent_secret())).await;
+        // An enrollment makes Consul accept the token only after it has redirected the clients.
+        if self.config.has_enrollment
+            && let Ok(Err(failure)) = &response
+            && failure.status == Some(StatusCode::FORBIDDEN)
+        {
+            return Err(UNFINISHED_ENROLLMENT);
+        }
         let agent = response.ok().and_then(Result::ok).and_then(|it| serde_json::from_slice::<Value>(it.body()).ok());
         let Some(agent) = agent else {
-            return USUAL_PORTS
-                .map(|port| format!("{}:{port}", consul.host().replace("localhost", "127.0.0.1")))
-                .into();
+            let host = consul.host().replace("localhost", "127.0.0.1");
+            return Ok(USUAL_PORTS.map(|port| format!("{host}:{port}")).into());
         };
 
         let lists = ["HTTPAddrs", "HTTPSAddrs", "DNSAddrs"].map(|key| agent["DebugConfig"][key].as_array());
@@ -96,7 +110,7 @@ impl TakeoverParticipant {
         let listeners: Vec<_> = listeners.filter(|it| !it.starts_with("udp://")).map(str::to_owned).collect();
         let port = consul.port().filter(|port| !USUAL_PORTS.contains(port));
         let is_moved = port.is_some_and(|port| listeners.iter().any(|it| it.ends_with(&format!(":{port}"))));
-        if is_moved { Vec::new() } else { listeners }
+        Ok(if is_moved { Vec::new() } else { listeners })
     }
 }
 

@@ -43,6 +43,7 @@ pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S>
         ("/v1/connect/intentions/{*rest}", WRITE.or(MethodFilter::DELETE), NotImplemented("intentions")),
         ("/v1/tribune/takeover", READ, NoTakeover),
         ("/v1/tribune/takeover/site", READ, NoTakeover),
+        ("/v1/tribune/takeover/consul-reload", WRITE, NoTakeover),
         ("/v1/tribune/takeover/{action}", WRITE, NoTakeover),
         ("/v1/tribune/takeover/jobs/{id}", READ.or(WRITE).or(MethodFilter::DELETE), NoTakeover),
     ])

@@ -151,6 +151,7 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/services?indexes", "", "service:db r", Hidden("db")),
     ("GET /v1/tribune/takeover", "", "", Open),
     ("GET /v1/tribune/takeover/site", "", "", Open),
+    ("PUT /v1/tribune/takeover/consul-reload", "", "", Open),
     ("PUT /v1/tribune/takeover/run", "", "", Open),
     ("GET /v1/tribune/takeover/jobs/1", "", "", Open),
     ("PUT /v1/tribune/takeover/jobs/1", "", "", Open),

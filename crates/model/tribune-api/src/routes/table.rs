@@ -201,6 +201,8 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/takeover/site"                 CACHED  [Open] kind: Takeover;
     "/v1/tribune/takeover/{action}"             CACHED  [Open] kind: Takeover;
     "/v1/tribune/takeover/jobs/{id}"            CACHED  [Open] kind: Takeover;
+    // The agent serves it only on its operator socket.
+    "/v1/tribune/takeover/consul-reload"        CACHED  [Open] kind: Takeover;
     // A snapshot contains all secrets.
     "/v1/snapshot"                              SERVER  [ACL_WRITE, PUT => AclWriteOrFirst]
                                                         reuse: Never, body: Archive, kind: Snapshot;

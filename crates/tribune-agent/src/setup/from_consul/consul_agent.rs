@@ -159,11 +159,11 @@ impl InstalledConsul {
         Ok(())
     }
 
-    /// Returns the token with which Tribune inspects and reloads Consul's agent. If there is none, adds one to Consul's
+    /// With ACLs, Tribune needs a token to inspect and reload Consul's agent. If there is none, adds one to Consul's
     /// configuration, in a file of `owner`.
-    pub fn provide_recovery_token(&self, owner: FileOwner) -> anyhow::Result<TokenSecret> {
-        if let Some(secret) = self.saved_tokens.get(AgentTokenPurpose::AgentRecovery) {
-            return Ok(secret.clone());
+    pub fn provide_recovery_token(&self, owner: FileOwner) -> anyhow::Result<()> {
+        if !self.settings.acl.enabled || self.saved_tokens.get(AgentTokenPurpose::AgentRecovery).is_some() {
+            return Ok(());
         }
         let secret = new_secret();
         let text = format!(
@@ -173,8 +173,7 @@ impl InstalledConsul {
         );
         write_prepared(&self.recovery_token_file()?, text.as_bytes(), |file| {
             std::os::unix::fs::lchown(file, Some(owner.user), Some(owner.group)).map_err(|error| failed(file, error))
-        })?;
-        Ok(secret)
+        })
     }
 
     fn recovery_token_file(&self) -> anyhow::Result<PathBuf> {

@@ -5,13 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Args as _, Command, FromArgMatches as _};
-use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigEnvironment, ConfigSources};
 use tribune_agent::setup::FileOwner;
 use tribune_agent::setup::from_consul::InstalledConsul;
-use tribune_client::{Client, Config, Error, SecretString, acl, agent, status};
+use tribune_client::{Client, Config, Error, acl, status};
 use tribune_core::acl::TokenSecret;
 use tribune_os::StartedProcess;
 
@@ -54,7 +53,7 @@ impl ConsulService {
 
     /// Checks that Tribune's `settings` lead to Consul's API, and that Consul uses no token that would be lost.
     pub(super) fn check_api(&self, consul: &InstalledConsul, settings: &Settings) -> anyhow::Result<()> {
-        let client = consul_client(settings, None)?;
+        let client = consul_client(settings)?;
         // A host that runs this at boot may be faster than Consul.
         let has_leader = async || {
             ensure!(!client.query(&status::leader()).await?.value.is_empty(), "it has no leader");
@@ -73,20 +72,14 @@ impl ConsulService {
         consul.require_saved_default_token(&in_use)
     }
 
-    /// With ACLs, makes sure that Consul accepts a token with which Tribune can inspect and reload it.
-    pub(super) fn provide_recovery_token(&self, consul: &InstalledConsul, settings: &Settings) -> anyhow::Result<()> {
+    /// With ACLs, makes sure that Consul accepts the recovery token in its files. Tribune's `agent` reloads it, because
+    /// only that can hold the clients meanwhile.
+    pub(super) fn load_recovery_token(&self, consul: &InstalledConsul, agent: &Client) -> anyhow::Result<()> {
         if !consul.settings.acl.enabled {
             return Ok(());
         }
-        let client = consul_client(settings, Some(&consul.provide_recovery_token(self.owner)?))?;
-        let is_accepted = async || Ok(client.query(&agent::info().raw()).await.map(drop)?);
-        if block_on(is_accepted()).is_ok() {
-            return Ok(());
-        }
-        eprintln!("Reloading Consul, so that it accepts a recovery token...");
-        kill(self.pid, Signal::SIGHUP).context("cannot reload Consul")?;
-        block_on(repeat_check(is_accepted))
-            .context("Consul has not loaded acl.tokens.agent_recovery. See `journalctl -u consul`, and run this again")
+        block_on(async { Ok(agent.reload_consul(self.pid.as_raw()).await?) })
+            .context("Consul does not accept a recovery token yet. See `journalctl -u consul`, and run this again")
     }
 }
 
@@ -97,13 +90,9 @@ pub(super) fn main_process() -> anyhow::Result<Option<Pid>> {
     Ok((pid != 0).then(|| Pid::from_raw(pid)))
 }
 
-fn consul_client(settings: &Settings, token: Option<&TokenSecret>) -> anyhow::Result<Client> {
+fn consul_client(settings: &Settings) -> anyhow::Result<Client> {
     let (api, url) = settings.takeover.own_consul().context("takeover.http is not set")?;
-    Ok(Client::new(Config {
-        token: token.map(|secret| SecretString::new(secret.expose_secret().to_owned())),
-        tls: api.read_tls(url)?,
-        ..impatient_config(url.to_string().trim_end_matches('/'))?
-    })?)
+    Ok(Client::new(Config { tls: api.read_tls(url)?, ..impatient_config(url.to_string().trim_end_matches('/'))? })?)
 }
 
 /// Parses Consul's command line. `tribune agent` has the flags of `consul agent`.

@@ -33,7 +33,7 @@ chmod 755 "$lab/image/usr/bin/tribune" "$lab/tribune-new"
 install -m 755 "$here"/bin/* "$lab/image/usr/bin/"
 install -m 4755 /usr/bin/setpriv "$lab/image/usr/bin/setpriv-root"
 install -m 644 "$here/../../../../../configs/"tribune*.{service,timer} "$lab/image/usr/lib/systemd/system/"
-install -m 644 "$here/../../../../../packaging/deb/postinst" "$here"/{consul.sh,shell.sh,applications.py} "$lab/"
+install -m 644 "$here/../../../../../packaging/deb/postinst" "$here"/{consul.sh,shell.sh,applications.py,busy_client.py} "$lab/"
 install -m 644 -D -t "$lab/pages" "$here"/pages/*
 if [ -n "${TRIBUNE_TEST_CONSUL:-}" ]; then
     install -m 755 "$TRIBUNE_TEST_CONSUL" "$lab/image/usr/bin/consul"

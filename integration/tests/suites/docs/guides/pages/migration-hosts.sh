@@ -96,6 +96,27 @@ check_is_ready_at_once() {
     ssh web2 sudo env CONSUL_HTTP_TOKEN="$(management_token)" tribune takeover check | grep Ready
 }
 
+# Consul has not read the file with the recovery token, as if `join` had ended before its last step.
+an_interrupted_join_prevents_the_switch() {
+    local secret
+    secret=$(ssh web2 sudo cat /etc/consul.d/00-tribune-takeover.hcl | grep -oP 'agent_recovery = "\K[^"]+')
+    ssh web2 sudo mv /etc/consul.d/00-tribune-takeover.hcl /etc/consul.d/recovery.saved
+    ssh web2 'sudo kill -HUP "$(sudo systemctl show --value --property=MainPID consul)"'
+    eventually is_refused 403 ssh web2 curl -fsS -H "X-Consul-Token:$secret" 127.0.0.1:8500/v1/agent/self
+    ssh web2 sudo mv /etc/consul.d/recovery.saved /etc/consul.d/00-tribune-takeover.hcl
+    is_refused -accept=bypassed-proxy takeover check
+}
+
+clients_do_not_notice_the_reload() {
+    ssh web2 python3 "$LAB/busy_client.py" "$(management_token)" busy.running &
+    local client=$!
+    eventually ssh web2 test -e busy.running
+    join_web2 -accept=https-issuer
+    ssh web2 rm busy.running
+    wait "$client"
+    takeover check | grep Ready
+}
+
 a_host_that_joins_after_the_switch_keeps_its_services() {
     ssh web2 'sudo systemctl stop consul && sudo tribune reset && sudo systemctl start consul'
     eventually ssh web2 consul services register -token="$(management_token)" -name=early
