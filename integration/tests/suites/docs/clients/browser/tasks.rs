@@ -170,7 +170,7 @@ impl Console {
         );
 
         let text = self.sees("main", "Changes before the failure at");
-        let suspect = format!("Key {KEY} was changed Diff by deploy pipeline from 127.");
+        let suspect = format!("Key {KEY} was changed Diff by \"deploy pipeline\" from 127.");
         assert!(
             text.contains(&suspect) && text.contains(&format!("via {}", self.federation.dc(0).name(WEB_HOST))),
             "{text}"
