@@ -238,7 +238,7 @@ impl Federation {
         let Ok(route) = self.links.route(other) else { return LinkReadiness::Absent };
         // The HTTP API would get the tokens that a restriction withholds, and any datacenter can claim an undo.
         if self.links.trust(other) == DatacenterTrust::Restricted {
-            return LinkReadiness::Ready;
+            return LinkReadiness::Restricted;
         }
         if route.is_withdrawn || self.gate.require_open().is_err() {
             return LinkReadiness::Absent;

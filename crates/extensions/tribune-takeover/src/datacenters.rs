@@ -72,8 +72,10 @@ pub enum LinkReadiness {
     Absent,
     /// Tribune is in charge of both, but they do not share their ACLs yet.
     AwaitsAcls,
-    /// Requests take the link, even while it is down.
+    /// Requests take the link once it has settled, even while it is down.
     Ready,
+    /// The datacenter must get no tokens, so requests take the link at once.
+    Restricted,
 }
 
 type LinkObserver = Box<dyn Fn(&DatacenterName) -> LinkReadiness + Send + Sync>;
@@ -328,6 +330,7 @@ impl ForeignCatalogs for ConsulDatacenters {
             LinkReadiness::Ready => {
                 self.unlinked_at.lock().get(datacenter).is_some_and(|at| at.elapsed() < LINK_SETTLE_TIME)
             }
+            LinkReadiness::Restricted => false,
         }
     }
 
@@ -398,5 +401,8 @@ mod tests {
             tokio::time::advance(LINK_SETTLE_TIME).await;
             assert!(!uses_api(LinkReadiness::Ready));
         }
+
+        assert!(uses_api(LinkReadiness::Absent));
+        assert!(!uses_api(LinkReadiness::Restricted));
     }
 }

@@ -116,6 +116,27 @@ fn a_secondary_never_follows_an_idle_primary() {
 
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
+fn a_restriction_withholds_tokens_at_once() {
+    let dc1 = Site::start(1);
+    let dc2 = Site::start_secondary("dc2", &dc1);
+    let primary = start_beside(&dc1, &dc2);
+    let secondary = start_beside(&dc2, &dc1);
+    let first = Api(primary.http(0), ROOT);
+    let second = Api(secondary.http(0), ROOT);
+    switch(second, "run -accept=remote-writes");
+    switch(first, "run");
+    first.wait_for("/v1/agent/members?wan=1", has_length(2));
+    wait_for_link(first);
+
+    switch(second, "undo -accept=acl-replication -accept=remote-writes -accept=skipped-records");
+    let uses_api = || first.cli(&["status"]).unwrap_or_else(|text| text).contains("reached through its HTTP API");
+    eventually("the undo is noticed", LIMIT, || Ok(uses_api())).unwrap();
+    first.cli(&["federation", "restrict", "dc2"]).unwrap();
+    assert_route(first, "dc2 is reached through a link");
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
 fn undo_warns_of_a_datacenter_that_has_finished() {
     let dc1 = Site::start(1);
     let dc2 = Site::start_secondary("dc2", &dc1);
