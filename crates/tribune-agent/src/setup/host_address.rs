@@ -21,6 +21,9 @@ use crate::identity::hosts::redemption::RedemptionError;
 /// Interval between attempts to reach the servers while this host waits for DHCP or a VPN.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long to wait for the detection of duplicate IPv6 addresses, which takes up to two seconds by default.
+const DUPLICATE_DETECTION_WAIT: Duration = Duration::from_secs(10);
+
 impl HostSetup {
     /// Returns the address to write: the user's, or else the one from which this host reaches the servers.
     pub(super) async fn choose_address(&self, code: &InvitationCode) -> anyhow::Result<Option<String>> {
@@ -112,8 +115,20 @@ async fn address_toward(code: &InvitationCode, prefers_ipv6: bool) -> Option<IpA
         }
         while let Some(attempt) = attempts.next().await {
             let Ok(Ok(stream)) = attempt else { continue };
-            return HostAddresses::read().stable_address(stream.local_addr().ok()?.ip());
+            return wait_for_stable_address(stream.local_addr().ok()?.ip()).await;
         }
     }
     None
+}
+
+/// An interface has no stable IPv6 address while any of them is checked for duplicates, as just after a boot.
+async fn wait_for_stable_address(source: IpAddr) -> Option<IpAddr> {
+    let deadline = Instant::now() + DUPLICATE_DETECTION_WAIT;
+    loop {
+        let address = HostAddresses::read().stable_address(source);
+        if address.is_some() || Instant::now() >= deadline {
+            return address;
+        }
+        sleep(ROUTE_POLL_INTERVAL).await;
+    }
 }

@@ -155,6 +155,23 @@ fn join_avoids_a_temporary_ipv6_address() {
 
 #[test]
 #[ignore = "needs root; run .ci/suite resilience"]
+fn join_waits_for_the_detection_of_duplicate_ipv6_addresses() {
+    let network = Network::create(2).unwrap();
+    let host = &network.hosts()[1];
+    let server = server_with_ipv6(&network.hosts()[0]);
+    let invitation = server.invite("-client");
+    ip(host, "address add fd00:7::2/64 dev eth0 nodad");
+    step("prolong the detection", || {
+        succeeded(command_on(host, "sh").args(["-c", "echo 4 >/proc/sys/net/ipv6/conf/eth0/dad_transmits"]).output()?)
+    });
+    ip(host, "address add fd00:8::2/64 dev eth0");
+
+    let client = Machine::on_host("client-1", host);
+    step("join", || contains(&client.join("", &invitation)?, &["Address: fd00:7::2 "]));
+}
+
+#[test]
+#[ignore = "needs root; run .ci/suite resilience"]
 fn an_ipv6_address_is_advertised_in_addition() {
     let network = Network::create(2).unwrap();
     let host = &network.hosts()[1];
