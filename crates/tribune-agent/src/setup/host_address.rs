@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
 use tribune_api::invitation::InvitationCode;
 use tribune_core::Timestamp;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
@@ -129,6 +130,7 @@ async fn wait_for_stable_address(source: IpAddr) -> Option<IpAddr> {
         if address.is_some() || Instant::now() >= deadline {
             return address;
         }
+        debug!(%source, "waiting for a stable address in the network of this source address");
         sleep(ROUTE_POLL_INTERVAL).await;
     }
 }
